@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from dss.base.levels import UNNAMED_HOLDS_LEVEL
 from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
@@ -25,7 +26,16 @@ from dss.server.core.locks.commands import (
 )
 from dss.server.core.machine import Result, Wake
 from simulation.locks.deduplication import DeduplicationModel, dedup_ids_of
-from simulation.locks.model import Hold, HolderId, LockModel, Wait, conflicts, requested_hold
+from simulation.locks.model import (
+    Hold,
+    HolderId,
+    LockModel,
+    Wait,
+    additional_holder,
+    conflicts,
+    requested_hold,
+    requester,
+)
 
 RESERVATIONS_MAX: Final = 64
 """How many wait queue positions a session can keep reserved for retries of aborted waits."""
@@ -355,6 +365,9 @@ class AcquireRules:
         if command.session not in self._sessions:
             return
         wait = self._wait_of(command, at)
+        if self._meets_unnamed_hold(command):
+            self._check_unnamed(command, wait, result)
+            return
         reservations = self._sessions[command.session].reservations
         reservation_key = (wait.holder[1], wait.names)
         if status == 0:
@@ -383,6 +396,42 @@ class AcquireRules:
         elif body["code"] == "not_holder":
             assert isinstance(command, Upgrade), "not_holder for an acquire"
             self._check_holder(command, held=False)
+        elif body["code"] == "already_held":
+            hold = self.model.hold(wait.names[0], wait.holder)
+            assert hold is not None, "already_held without a hold"
+            assert hold.permits != wait.permits, "already_held for a re-entrant acquire"
+
+    def _meets_unnamed_hold(self, command: AcquireCommand) -> bool:
+        """Return True if `command` has no owner, and another such request holds its lock."""
+        if command.owner or self._level < UNNAMED_HOLDS_LEVEL:
+            return False
+        holds = {
+            holder: hold
+            for name in _names(command)
+            for holder, hold in self.model.lock(name).holders.items()
+            if requester(holder, hold.token) == _holder_of(command)
+        }
+        if not isinstance(command, Upgrade):
+            return bool(holds)
+        own = [hold for hold in holds.values() if hold.token == command.token]
+        if not own or own[0].mode != "shared":
+            return False
+        return list(holds) != [_holder_of(command)] or own[0].count > 1
+
+    def _check_unnamed(self, command: AcquireCommand, wait: Wait, result: Result) -> None:
+        """Check that the request gets a hold of its own if it fits, and is refused otherwise."""
+        status, body = result
+        assert status, "a request without an owner may be waiting for itself"
+        lock = self.model.lock(wait.names[0])
+        wait.holder = additional_holder(command.session, self._last_token + 1)
+        fits = not conflicts(lock.holders, wait.holder, requested_hold(wait))
+        if wait.kind == "one" and fits and (wait.mode == "shared" or not lock.waits):
+            assert status == 200, f"a request that fits got {result}"
+            self.counts["grants_additional"] += 1
+            self._grant(wait, body)
+        else:
+            assert body.get("code") in ("already_held", "limit_mismatch"), f"got {result}"
+            self.counts["already_held"] += 1
 
     def _already_holds(self, command: AcquireCommand) -> bool:
         """Return True if the requester already holds every lock that `command` asks for."""
@@ -404,7 +453,8 @@ class AcquireRules:
         holder, dedup_ids = wait.holder, tuple(dedup_ids_of(wait))
         if wait.kind != "upgrade":
             done = Effect(
-                "acquire", name, *holder, wait.mode, wait.permits, wait.limit, 0, dedup_ids
+                "acquire", name, *requester(holder, token), wait.mode, wait.permits, wait.limit, 0,
+                dedup_ids,
             )  # fmt: skip
             hold = lock.holders.get(holder)
             if hold is not None:
@@ -444,11 +494,17 @@ class AcquireRules:
 
     # --- helpers shared with rules.py ---
 
+    def _holder_of_token(self, command: Release | Upgrade | Downgrade | Confirm) -> HolderId:
+        """Return the holder for which a command with a fencing token acts."""
+        additional = additional_holder(command.session, command.token)
+        if not command.owner and self.model.hold(command.name, additional) is not None:
+            return additional
+        return command.session, command.owner or command.session
+
     def _check_holder(
         self, command: Release | Upgrade | Downgrade | Confirm, *, held: bool
     ) -> Hold:
-        holder = (command.session, command.owner or command.session)
-        hold = self.model.hold(command.name, holder)
+        hold = self.model.hold(command.name, self._holder_of_token(command))
         holds = hold is not None and hold.token == command.token
         assert holds == held, f"the result implies held={held}, but the model has {hold}"
         return hold or Hold(0, "")

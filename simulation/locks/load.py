@@ -42,7 +42,7 @@ from simulation.locks.acquires import Effect
 from simulation.locks.calls import NO_RESPONSE, Call, ClientSession, Response
 from simulation.locks.client import LockClient
 from simulation.locks.history import History
-from simulation.locks.model import Hold, HolderId, conflicts
+from simulation.locks.model import Hold, HolderId, conflicts, requester
 from simulation.locks.rules import LockRules
 from simulation.simnode import SimNode
 from simulation.workload import Timer
@@ -367,7 +367,7 @@ class LockWorkload:
     def lost(self, lock: str, holder: HolderId, token: int, *, broken: bool) -> None:
         self.counts["broken"] += broken
         self._lost[token] = None
-        self._history.lost(self.sim.world.now, lock, spec.LossOp(*holder, token))
+        self._history.lost(self.sim.world.now, lock, spec.LossOp(*requester(holder, token), token))
         believers = self._beliefs.get(lock, {})
         for held in [each for each in believers if each.hold.token == token]:
             # The guarantees do not apply to an administrator's break.

@@ -118,6 +118,17 @@ def conflicts(holders: dict[HolderId, Hold], holder: HolderId, hold: Hold) -> li
     return list(others) if used + hold.permits > hold.limit else incompatible
 
 
+def additional_holder(session: str, token: int) -> HolderId:
+    """Return the holder of a grant without an owner, if its session already had such a grant."""
+    return session, f"(unnamed {token})"
+
+
+def requester(holder: HolderId, token: int) -> HolderId:
+    """Return a holder as its client knows it: the session's id stands for a missing owner."""
+    session = holder[0]
+    return (session, session) if holder == additional_holder(session, token) else holder
+
+
 def requested_hold(wait: Wait, token: int = 0, confirm_by_ms: int = 0) -> Hold:
     """Return the `Hold` (granted lock) that `wait` would become if it were granted."""
     return Hold(token, wait.mode, wait.permits, wait.limit, confirm_by_ms)

@@ -14,6 +14,8 @@
   (deduplication.py).
 * If a grant requires the client's confirmation and does not get it, the grant is revoked at its
   deadline and not before. A confirmed grant is not revoked at that deadline.
+* From feature level 8, requests without an owner never share a hold. If the session has such a hold
+  on the lock, another request without an owner is granted or refused at once.
 * A force-release that names fencing tokens ends no other hold, and keepalives report its victims.
 
 The checker shares only the command structs with the real state machine.
@@ -231,7 +233,7 @@ class LockRules(AcquireRules):
         dedup_ids = self._dedup_ids(command)
         hold.count -= 1
         if not hold.count:
-            self._drop(command.name, holder)
+            self._drop(command.name, self._holder_of_token(command))
         effect = Effect("release", command.name, *holder, token=command.token, dedup_ids=dedup_ids)
         self._watcher.done(effect, command.token)
 

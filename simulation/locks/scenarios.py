@@ -160,7 +160,12 @@ def _plain(client: LockClient, session: ClientSession, owner: str) -> Task:
     if roll < 0.1 and not session.closed:
         retries += 1
         reacquired = yield call  # re-entrant: the same token, and one more release
-        if reacquired[0] == 200:
+        if reacquired[0] == 200 and not owner and reacquired[1]["token"] != token:
+            # Without an owner, the acquire has got a hold of its own.
+            yield from _release_all(
+                client, session, call.command, reacquired[1]["token"], certain=False
+            )
+        elif reacquired[0] == 200:
             same = reacquired[1]["token"] == token
             assert same or not client.load.believes(held), "another token for the same holder"
             token = reacquired[1]["token"]
@@ -177,7 +182,8 @@ def _send_with_retries(
     """Send an acquire request, and retry while its outcome is unknown.
 
     A retry keeps the earlier attempt's position in the wait queue. If the earlier attempt was
-    already granted, the retry acquires the lock a second time (re-entrantly).
+    already granted, the retry acquires the lock a second time, or is refused if it has no owner and
+    does not fit. A hold that the client does not know of lasts until its session ends.
 
     Returns:
         The number of retries, and the last response.

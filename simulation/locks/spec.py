@@ -14,6 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from simulation.locks.model import requester
+
 Holder = tuple[str, str, int, int, int]
 """One holder of the lock: (session, owner, token, re-entrancy count, permits)."""
 
@@ -152,7 +154,7 @@ class LockSpecification:
             return self._read(state, op)
         if isinstance(op, VerifyOp):
             return self._verify(state, op)
-        own_hold = next((h for h in state.holders if h[0] == op.session and h[1] == op.owner), None)
+        own_hold = _own_hold(state, op)
         if isinstance(op, LossOp):
             holds = own_hold is not None and _same(own_hold[2], op.token)
             return _held(state, _replaced(state.holders, own_hold, None)) if holds else None
@@ -251,9 +253,22 @@ class LockSpecification:
 
 def read_op(body: dict[str, Any]) -> ReadOp:
     """Build a `ReadOp` from the body of a `GetLock` response."""
-    holders = ((h["session"], h["owner"], h["token"], h["count"], h["permits"])
-               for h in body["holders"])  # fmt: skip
+    holders = []
+    for hold in body["holders"]:
+        session, owner = requester((hold["session"], hold["owner"]), hold["token"])
+        holders.append((session, owner, hold["token"], hold["count"], hold["permits"]))
     return ReadOp(body.get("mode") or "", tuple(sorted(holders)))
+
+
+def _own_hold(state: State, op: SessionOp | LossOp) -> Holder | None:
+    """Return the hold to which `op` refers, if there is one.
+
+    A session can have several holds without an owner, which only their tokens tell apart.
+    """
+    holds = [hold for hold in state.holders if hold[:2] == (op.session, op.owner)]
+    if op.owner == op.session:
+        holds = [hold for hold in holds if _same(hold[2], op.token)]
+    return holds[0] if holds else None
 
 
 def _held(state: State, holders: tuple[Holder, ...]) -> State:

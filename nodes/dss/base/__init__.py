@@ -9,6 +9,7 @@ What clients and nodes must agree on, which includes every limit that the manual
 * `bearer.py`, `client_identity.py`, `installation.py`: the HTTP headers that identify each side.
 * `compact_encoding.py`, `heartbeats.py`, `overload.py`: parts of the stream protocol.
 * `control_keys.py`: the cache keys that hold the control state of tasks.
+* `task_state.py`: the cache keys that a deletion by prefix spares.
 * `health_address.py`: the address and the paths of a worker's health endpoint.
 * `task_formats.py`: the headers and results of tasks, and what notifies a cancelled task's callers.
 

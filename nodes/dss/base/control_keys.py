@@ -52,14 +52,5 @@ def is_message_chunk(key: str) -> bool:
 
 
 def is_needed_by_tasks(key: str) -> bool:
-    """Return True for a key that every backup includes, and that `keep_control_state` spares."""
+    """Return True for a key that every backup includes."""
     return is_control_key(key) or (is_message_chunk(key) and not key.startswith(_OTHER_PREFIXES))
-
-
-def deletion_warning(count: int, option: str) -> str:
-    """Return the warning that a deletion by prefix included control state."""
-    return (
-        f"{count:,} of the deleted cache keys held control state (revocations, chords, bindings or "
-        "last runs) or parts of large tasks, so revoked tasks may run and others may never finish. "
-        f"{option} spares them"
-    )

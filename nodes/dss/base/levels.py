@@ -16,7 +16,7 @@ from typing import Final
 
 BASE_LEVEL: Final = 1
 """The initial feature level of a Raft group, also assumed for a node that announces none."""
-FEATURE_LEVEL: Final = 7
+FEATURE_LEVEL: Final = 8
 """The highest feature level that this release supports. It supports all lower ones too."""
 
 CACHE_HAND_OVER_LEVEL: Final = 3
@@ -120,6 +120,9 @@ ENFORCED_LEVEL: Final = 7
 `partitions`, and is created again as soon as it is deleted.
 """
 
+UNNAMED_HOLDS_LEVEL: Final = 8
+"""The lowest feature level at which lock requests without an `owner` never share a hold."""
+
 LEVELS: Final[dict[int, str]] = {
     1: "the basic behaviour of locks, queues and the cache",
     2: "snapshots record their feature level; locks: saved wait queue positions expire, "
@@ -141,5 +144,6 @@ LEVELS: Final[dict[int, str]] = {
     7: "queues: a history of finished tasks, cancelling a task that a worker has received, "
     "message ids do not repeat after the data returns to a snapshot, and a DSSQueue can change "
     "`ordered` and `partitions`",
+    8: "locks: an acquire without an `owner` is not re-entrant",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

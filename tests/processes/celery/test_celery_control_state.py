@@ -1,6 +1,7 @@
 """Celery's control state when the cache is cleared or loses it, against a real cluster."""
 
 import pytest
+from celery import uuid
 from celery_lab import Lab
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -35,33 +36,40 @@ def lengths(lab, *names):
 
 
 def lose_cache(lab):
-    lab.client.cache.delete_prefix(f"{lab.namespace}/")
+    lab.client.cache.delete_prefix(f"{lab.namespace}/", keep_control_state=False)
 
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_deletion_by_prefix__warns_of_control_state_or_spares_it(lab, caplog):
-    cache, prefix = lab.client.cache, f"{lab.namespace}/"
+def test_deletion_by_prefix__spares_what_celery_has_stored(lab):
+    cache, prefix, backend = lab.client.cache, f"{lab.namespace}/", lab.app.backend
     lab.app.control.revoke("7")
-    cache.set(f"{prefix}page", 1)
-    assert cache.delete_prefix(prefix, keep_control_state=True) == 1
-    assert "control state" not in caplog.text
-    assert cache.delete_prefix(prefix) == 2
-    assert "2 of the deleted cache keys held control state" in caplog.text
+    declare(lab, "billing")
+    lab.app.send_task("note", ["x" * 2**20])
+    results = {uuid(): 1, "order-7": 2, "report": "x" * 2**21, "long" * 100: 3}
+    for task_id, result in results.items():
+        backend.store_result(task_id, result, "SUCCESS")
+    lab.app.GroupResult(uuid(), [lab.app.AsyncResult("order-7")]).save()
+    stored = set(cache.keys(prefix))
+    cache.set_many({f"{prefix}page": 1, f"{prefix}task/8": b"<p>", f"{prefix}exchange/usd": 1.1})
 
-    lab.app.control.revoke("7")
+    assert cache.delete_prefix(prefix) == 3
+    assert set(cache.keys(prefix)) == stored
+    assert {task_id: backend.get_task_meta(task_id)["result"] for task_id in results} == results
+
     command = ("cache", "delete-many", "--prefix", prefix)
     env = {"DSS_ENDPOINTS": lab.cluster.url("cache-1")}
-    assert dss(*command, "--keep-control-state", env=env).stdout == "0 deleted\n"
-    assert "--keep-control-state spares them" in dss(*command, env=env).stderr
+    spared = dss(*command, env=env)
+    assert spared.stdout == "0 deleted\n"
+    assert f"{len(stored)} kept" in spared.stderr
+    assert dss(*command, "--no-keep-control-state", env=env).stdout == f"{len(stored)} deleted\n"
 
 
-def test_deletion_by_prefix__warns_of_a_waiting_large_task_or_spares_it(lab, caplog):
+def test_prefix_names_the_bodies_of_large_tasks__they_are_deleted_unless_kept_explicitly(lab):
     lab.app.send_task("note", ["x" * 2**20])
     cache, prefix = lab.client.cache, f"{lab.namespace}/message/"
     assert cache.delete_prefix(prefix, keep_control_state=True) == 0
     assert cache.delete_prefix(prefix) == 3
-    assert "3 of the deleted cache keys" in caplog.text
 
 
 @pytest.mark.slow

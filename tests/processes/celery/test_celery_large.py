@@ -22,7 +22,7 @@ MIB = 2**20
 def lab(cluster, tmp_path):
     made = Lab(cluster, tmp_path)
     yield made
-    made.client.cache.delete_prefix(made.namespace)
+    made.client.cache.delete_prefix(made.namespace, keep_control_state=False)
     made.close()
 
 

@@ -97,7 +97,7 @@ def test_direct_route__reaches_the_queue_of_a_stopped_worker_without_a_record(la
     with lab.app.connection_for_write() as connection:
         worker_direct("a@host")(connection).declare()
     lab.queue("a@host.dq2").delete()
-    lab.client.cache.delete_prefix(lab.namespace)
+    lab.client.cache.delete_prefix(lab.namespace, keep_control_state=False)
     lab.task("add", 1, 2).apply_async(exchange="C.dq2", routing_key="a@host")
     assert lab.queue("a@host.dq2").stats()["ready"] == 1
     with pytest.raises(NotFound):

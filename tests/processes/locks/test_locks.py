@@ -9,6 +9,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import aiohttp
@@ -33,6 +34,17 @@ def test_any_lock_node__forwards_requests_to_the_leader(cluster: Cluster) -> Non
     assert request("POST", f"{first}/v1/locks/any%2Fnode/release", body).status == 200
     later = request("POST", f"{third}/v1/locks/any%2Fnode/acquire", {"session": other})
     assert later.body["token"] > taken.body["token"]
+
+
+def test_threads_share_a_session_without_owner__one_gets_the_lock(cluster: Cluster) -> None:
+    urls = cluster.urls("lock")
+    body = {"session": session(urls[0]), "wait_ms": 30_000}
+    with ThreadPoolExecutor(len(urls)) as pool:
+        replies = list(
+            pool.map(lambda url: request("POST", f"{url}/v1/locks/unnamed/acquire", body), urls)
+        )
+    codes = sorted(reply.body.get("code", "granted") for reply in replies)
+    assert codes == ["already_held", "already_held", "granted"]
 
 
 def test_sequenced_http_requests__execute_once_on_any_node_without_idempotency_keys(

@@ -7,11 +7,10 @@ import base64
 import sys
 from typing import Any
 
-from dss.base.control_keys import deletion_warning
 from dss.base.errors import EXIT_USAGE
-from dss.base.escapes import escape_controls
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.names import has_dot_segment
+from dss.base.task_state import deletion_options
 from dss.cli.common.cache_requests import cache_request
 from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
@@ -131,7 +130,7 @@ def delete_many(args: argparse.Namespace) -> int:
     """Delete values by key, prefix or tag. Missing keys are not an error."""
     if (bool(args.keys), args.prefix is not None, bool(args.tag)).count(True) != 1:
         raise CliError("specify exactly one of KEY, --prefix and --tag", EXIT_USAGE, "invalid")
-    if args.keep_control_state and args.prefix is None:
+    if args.keep_control_state is not None and args.prefix is None:
         raise CliError("--keep-control-state needs --prefix", EXIT_USAGE, "invalid")
     client = http_client(args)
     if args.tag:
@@ -145,32 +144,31 @@ def delete_many(args: argparse.Namespace) -> int:
         message = f"invalidated all values tagged {' or '.join(args.tag)}"
         Output(args.json).show({"forgotten": args.tag}, message)
         return 0
-    if args.prefix is None:
-        deleted = len(_batch(client, "delete", "keys", args.keys))
-    else:
-        if should_ask(args):
-            which = f' that start with "{args.prefix}"' if args.prefix else ""
-            risk = ", including any that waiting tasks need (see --keep-control-state)"
-            confirm(f"delete all cache keys{which}{'' if args.keep_control_state else risk}?")
-        deleted = _delete_prefix(client, args.prefix, keep_control_state=args.keep_control_state)
+    if args.prefix is not None:
+        return _delete_prefix(client, args)
+    deleted = len(_batch(client, "delete", "keys", args.keys))
     Output(args.json).show({"deleted": deleted}, f"{deleted} deleted")
     return 0
 
 
-def _delete_prefix(client: HttpClient, prefix: str, *, keep_control_state: bool) -> int:
-    options = {"keep_control_state": True} if keep_control_state else {}
-    deleted = control = 0
+def _delete_prefix(client: HttpClient, args: argparse.Namespace) -> int:
+    options = deletion_options(args.prefix, args.keep_control_state)
+    if should_ask(args):
+        which = f' that start with "{args.prefix}"' if args.prefix else ""
+        risk = "" if options.get("keep_control_state") else ", including any that tasks need"
+        confirm(f"delete all cache keys{which}{risk}?")
+    deleted = kept = 0
     after: str | None = ""
     while after is not None:
-        body = {"prefix": prefix, "after": after, **options}
+        body = {"prefix": args.prefix, "after": after, **options}
         page = client.request("cache", "POST", "/v1/cache:delete-prefix", body).json()
         deleted += int(page["deleted"])
-        control += page.get("control_keys_deleted", 0)
+        kept += page.get("kept", 0)
         after = page["next"]
-    if control:
-        warning = deletion_warning(control, "--keep-control-state")
-        print(escape_controls(f"warning: {warning}"), file=sys.stderr)
-    return deleted
+    Output(args.json).show({"deleted": deleted}, f"{deleted} deleted")
+    if kept:
+        print(f"{kept:,} kept, because tasks or rate limiters need them", file=sys.stderr)
+    return 0
 
 
 def _batch(client: HttpClient, verb: str, field: str, items: list[Any]) -> list[dict[str, Any]]:

@@ -97,9 +97,9 @@ def _add_delete_many_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("keys", nargs="*", metavar="KEY", help="keys to delete")
     parser.add_argument("--prefix", help="delete all keys that start with PREFIX; '' matches all")
     parser.add_argument(
-        "--keep-control-state", action="store_true",
-        help="with --prefix, spare revocations, chords, bindings, the last runs of schedules and "
-        "the bodies of large tasks",
+        "--keep-control-state", action=argparse.BooleanOptionalAction,
+        help="with --prefix, spare task state, such as results, revocations and chords (default: "
+        "spare it unless PREFIX names it)",
     )  # fmt: skip
     add_yes(parser)
     parser.add_argument("--tag", action="append", default=[], metavar="TAG",

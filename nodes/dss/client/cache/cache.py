@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 
-from dss.base.control_keys import deletion_warning
 from dss.base.errors import Conflict, Invalid, NotFound, TooLarge
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     NAME_BYTES_MAX,
 )
 from dss.base.redaction import redact_record
+from dss.base.task_state import deletion_options
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.cache.multi_key import SINGLE_READS_MAX, Request, checked, many, one_by_one
 from dss.client.cache.near_cache import NearCache
@@ -534,21 +534,19 @@ class Cache:
             for key in page["keys"]:
                 yield key
 
-    async def delete_prefix(self, prefix: str, *, keep_control_state: bool = False) -> int:
-        """Delete the keys with this prefix, and return how many were deleted.
+    async def delete_prefix(self, prefix: str, *, keep_control_state: bool | None = None) -> int:
+        """Delete the cached values with this prefix, and return how many keys were deleted.
 
         If `get_or_load` is loading such a key at that moment, its result is not stored.
-        `keep_control_state` is as for `clear`.
+
+        Args:
+            keep_control_state: whether to spare task state, as `clear` does. By default it is
+                spared unless the prefix names it, as `celery/revoked/` does.
         """
-        options = {"keep_control_state": True} if keep_control_state else {}
-        deleted = control = 0
-        try:
-            async for page in self._pages("delete_prefix", prefix, **options):
-                deleted += page["deleted"]
-                control += page.get("control_keys_deleted", 0)
-        finally:
-            if control:
-                _log.warning("%s", deletion_warning(control, "keep_control_state=True"))
+        options = deletion_options(prefix, keep_control_state)
+        deleted = 0
+        async for page in self._pages("delete_prefix", prefix, **options):
+            deleted += page["deleted"]
         return deleted
 
     async def _pages(self, op: str, prefix: str, **options: Any) -> AsyncIterator[dict[str, Any]]:
@@ -561,12 +559,13 @@ class Cache:
                 return
             args["after"] = page["next"]
 
-    async def clear(self, *, keep_control_state: bool = False) -> int:
-        """Delete every key in the cluster's cache, and return how many were deleted.
+    async def clear(self, *, keep_control_state: bool = True) -> int:
+        """Delete every cached value in the cluster, and return how many keys were deleted.
 
         Args:
-            keep_control_state: spare Celery's revocations, chords and bindings, the last runs of
-                schedules, and large tasks. Otherwise deleting any of them logs a warning.
+            keep_control_state: spare task state: results, revocations, chords, bindings, the last
+                runs of schedules, the bodies of large tasks, and rate limiters. With False, revoked
+                tasks can run, and others may never finish.
         """
         return await self.delete_prefix("", keep_control_state=keep_control_state)
 

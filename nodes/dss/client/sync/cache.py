@@ -278,12 +278,12 @@ class Cache(Wrapper[caches.Cache]):
         """Yield the keys with this prefix, in no order. This scans the whole backing store."""
         yield from self._loop.iterate(self._inner.keys(prefix))
 
-    def delete_prefix(self, prefix: str, *, keep_control_state: bool = False) -> int:
+    def delete_prefix(self, prefix: str, *, keep_control_state: bool | None = None) -> int:
         """Delete the keys with this prefix, and return their number."""
         return self._loop.run(
             self._inner.delete_prefix(prefix, keep_control_state=keep_control_state)
         )
 
-    def clear(self, *, keep_control_state: bool = False) -> int:
+    def clear(self, *, keep_control_state: bool = True) -> int:
         """Delete every key in the cluster's cache, and return how many were deleted."""
         return self._loop.run(self._inner.clear(keep_control_state=keep_control_state))

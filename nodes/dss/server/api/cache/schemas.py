@@ -266,8 +266,10 @@ class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
     """The text that the keys start with."""
     after: Annotated[str, msgspec.Meta(max_length=2 * PASS_CURSOR_CHARS)] = ""
     """The `next` cursor of the previous page, or "" for the first page."""
-    keep_control_state: bool = False
-    """Whether to spare revocations, chords, bindings, last runs and the bodies of large tasks."""
+    keep_control_state: bool | None = None
+    """Whether to spare task state: control state, results, the bodies of large tasks and rate
+    limiters. By default it is spared unless `prefix` names it, as `celery/revoked/` does.
+    """
 
 
 # --- responses ----------------------------------------------------------------------------

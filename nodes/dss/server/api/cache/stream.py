@@ -15,7 +15,7 @@
 | set_many | `items`: `key`, `value`, `content_type`, `ttl_ms`, `tags` | 200 `{results}` |
 | delete_many | `keys` | 200 `{results}` |
 | keys | `prefix`, `after`, `limit` | 200 `{keys, next}` |
-| delete_prefix | `prefix`, `after` | 200 `{deleted, next}` |
+| delete_prefix | `prefix`, `after`, `keep_control_state` | 200 `{deleted, next, kept}` |
 | check_tag | `tag`, `generation` | 200 `{state}` |
 | node | | 200 `{node_id, serving}` |
 | homes | | 200 `{boot_id, nodes, slots}` |

@@ -168,11 +168,7 @@ class Handlers:
     # --- acquiring and releasing --------------------------------------------------------
 
     async def acquire(self, route: Route, request: web.Request) -> Any:
-        command = await read_command(request, Acquire)
-        response = await self._wait(request, command)
-        if not command.owner:
-            self._service.warn_if_reentered(command)
-        return response
+        return await self._wait(request, await read_command(request, Acquire))
 
     async def acquire_many(self, route: Route, request: web.Request) -> Any:
         command = await read_command(request, AcquireMany)
@@ -180,10 +176,7 @@ class Handlers:
         return await self._wait(request, command)
 
     async def release(self, route: Route, request: web.Request) -> web.Response:
-        command = await read_command(request, Release)
-        if not command.owner:  # A follower may have responded to the acquire before applying it.
-            self._service.warn_if_reentered(command)
-        return await self._write(request, command)
+        return await self._write(request, await read_command(request, Release))
 
     async def upgrade(self, route: Route, request: web.Request) -> Any:
         return await self._wait(request, await read_command(request, Upgrade))

@@ -35,10 +35,11 @@ Command = TypeVar("Command", bound=msgspec.Struct)
 
 _DESCRIPTIONS: Final = {
     "owner": (
-        "Identifies the task, thread or request within the session. Locks are re-entrant per "
-        "owner: requests with the same session and owner, also the default one, do not exclude "
-        "each other, get the same token, and need one release each. Give each concurrent task a "
-        "unique owner, and send it again to release the lock."
+        "Identifies the task, thread or request within the session. Give each a unique owner, and "
+        "send it again to release the lock. Locks are re-entrant per owner: its acquires get the "
+        "same token, and need one release each. An acquire without an owner never re-enters. If "
+        "the session already holds the lock without an owner, it gets a hold of its own at once, "
+        "or else 409 `already_held`."
     ),
     "session": "The session's id, as returned by `POST /v1/sessions`.",
     "token": "The fencing token with which the lock was granted.",

@@ -10,5 +10,6 @@
 * `LockMachine` (machine.py): dispatches commands, and handles sessions and releases.
 
 Start reading at machine.py, which states the rules. commands.py defines the commands, views.py
-serves reads, and snapshots.py saves and restores the state.
+serves reads, and snapshots.py saves and restores the state. unnamed.py has the rules for requests
+without an owner.
 """

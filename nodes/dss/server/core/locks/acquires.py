@@ -6,13 +6,22 @@ waiting for the lock, the new request supersedes the old one.
 
 from __future__ import annotations
 
+from dss.base.levels import UNNAMED_HOLDS_LEVEL
 from dss.base.limits import LOCKS_MAX, SESSION_HOLDS_MAX
 from dss.server.core.locks import rejections
-from dss.server.core.locks.commands import Acquire, AcquireMany, Confirm, Downgrade, Upgrade
+from dss.server.core.locks.commands import (
+    Acquire,
+    AcquireMany,
+    Confirm,
+    Downgrade,
+    Release,
+    Upgrade,
+)
 from dss.server.core.locks.deduplication import LockDeduplication
 from dss.server.core.locks.history import Hold
 from dss.server.core.locks.rejections import session_expired
 from dss.server.core.locks.state import Lock, Session
+from dss.server.core.locks.unnamed import additional_owner, is_unnamed, unnamed_holds
 from dss.server.core.locks.waiters import Waiter
 from dss.server.core.machine import Result
 
@@ -43,6 +52,8 @@ class LockAcquires(LockDeduplication):
             lock = Lock(name, mode, {}, None, command.limit)
             self.locks_by_name[name] = lock
             return self._grant(lock, session, owner, command.permits, command.confirm_ms)
+        if not command.owner and self._has_unnamed_hold(lock, session):
+            return self._acquire_additional(lock, session, command)
         hold = lock.holders.get((session.id, owner))
         if hold is not None:
             return self._acquire_reentrant(lock, hold, session, command)
@@ -119,6 +130,27 @@ class LockAcquires(LockDeduplication):
         hold.count += 1
         return self._grant_result(hold, lock, session)
 
+    def _has_unnamed_hold(self, lock: Lock, session: Session) -> bool:
+        """Return True if the rules of unnamed.py apply to a request that names no owner."""
+        return self.level >= UNNAMED_HOLDS_LEVEL and any(unnamed_holds(lock, session))
+
+    def _acquire_additional(self, lock: Lock, session: Session, command: Acquire) -> Result:
+        """Grant the session another unnamed hold on the lock, or refuse it. Never wait."""
+        if lock.mode == command.mode == "semaphore" and lock.limit != command.limit:
+            return rejections.limit_mismatch(lock, command.limit)
+        # A reader passes the wait queue, as a re-entrant reader does, because the waiters are
+        # blocked by its session anyway. Permits, however, belong to the waiters first.
+        may_pass = command.mode == "shared" or not lock.waiters
+        if not (may_pass and self._can_hold(lock, command.mode, command.permits, command.limit)):
+            return rejections.held_without_owner(lock)
+        owner = additional_owner(self.last_token + 1)
+        if (session.id, owner) in lock.holders or owner in session.waits:
+            # A client has chosen this very name, and one owner cannot have two holds on a lock.
+            return rejections.held_without_owner(lock)
+        if rejection := self._check_hold_limits(session, 1):
+            return rejection
+        return self._grant(lock, session, owner, command.permits, command.confirm_ms)
+
     def _replace_wait(
         self, older: Waiter, session: Session, command: Acquire, position: int
     ) -> Result:
@@ -174,6 +206,11 @@ class LockAcquires(LockDeduplication):
         names = tuple(command.locks)
         owner = command.owner or session.id
         holder_id = (session.id, owner)
+        if not command.owner:
+            for name in names:
+                lock = self.locks_by_name.get(name)
+                if lock is not None and self._has_unnamed_hold(lock, session):
+                    return rejections.held_without_owner(lock)
         for name in names:
             older = session.waits.get(owner, {}).get(name)
             if older is None:
@@ -217,12 +254,18 @@ class LockAcquires(LockDeduplication):
             return self._grant_all(session, owner, names)
         return self._start_wait(self._new_waiter("many", names, owner, command, position), session)
 
-    def _find_hold(self, session: Session, command: Upgrade | Downgrade | Confirm) -> Hold | None:
+    def _find_hold(
+        self, session: Session, command: Release | Upgrade | Downgrade | Confirm
+    ) -> Hold | None:
+        """Return the hold with the command's fencing token, if the command's owner has it."""
         hold = session.holds.get(command.token)
-        owner = command.owner or session.id
-        if hold is None or hold.name != command.name or hold.owner != owner:
+        if hold is None or hold.name != command.name:
             return None
-        return hold
+        if hold.owner == (command.owner or session.id):
+            return hold
+        if not command.owner and self.level >= UNNAMED_HOLDS_LEVEL and is_unnamed(hold):
+            return hold
+        return None
 
     def _upgrade(self, command: Upgrade, position: int) -> Result:
         session = self.sessions_by_id.get(command.session)
@@ -241,6 +284,12 @@ class LockAcquires(LockDeduplication):
             return self._grant_result(hold, lock, session)
         if lock.mode != "shared":
             return rejections.wrong_mode(lock, "a shared hold")
+        if not command.owner and self.level >= UNNAMED_HOLDS_LEVEL:
+            # An additional hold may be the caller's own, so the upgrade must not wait for it. A
+            # count above 1 dates from a lower level, and may stand for other threads that read.
+            has_additional = any(held.owner != session.id for held in unnamed_holds(lock, session))
+            if has_additional or hold.count > 1:
+                return rejections.held_without_owner(lock)
         older = session.waits.get(hold.owner, {}).get(hold.name)
         if older is not None:
             if older.kind == "upgrade" and command.wait_ms:

@@ -131,8 +131,8 @@ class SessionEnd(_Command, frozen=True):
 class Acquire(_Command, frozen=True):
     """Acquire one lock, waiting for up to `wait_ms`.
 
-    `owner` names the holder within the session, such as one task, and defaults to the session id.
-    Two owners compete for a lock even if they share a session.
+    `owner` names the holder within the session, such as one task. Two owners compete for a lock
+    even if they share a session. See unnamed.py for requests without an owner.
     """
 
     session: SessionId

@@ -9,7 +9,7 @@ The rules (docs/guides/locks.md, docs/guides/guarantees.md):
 * A holder is a `(session, owner)` pair. Different owners in one session exclude each other.
 * Locks are re-entrant. A holder that acquires again in the same mode gets the same fencing token
   and must release once more. A holder that acquires in another mode would wait for itself, so it
-  gets 409 `deadlock`.
+  gets 409 `deadlock`. A request without an owner never re-enters (unnamed.py).
 * Shared holders exclude exclusive ones. The permits held on a semaphore never exceed its limit.
 * Waiters of equal priority are served in FIFO order.
 * All locks share one fencing token counter. A lock's tokens therefore strictly increase, even
@@ -328,8 +328,10 @@ class LockMachine(LockRevocations):
 
     def _release_one(self, command: Release, session: Session, position: int) -> Result:
         hold = session.holds.get(command.token)
-        owner = command.owner or command.session
-        if hold is None or hold.name != command.name or hold.owner != owner:
+        # Releases are frequent, so the common case skips the call.
+        if hold is None or hold.name != command.name or hold.owner != (command.owner or session.id):
+            hold = self._find_hold(session, command)
+        if hold is None:
             return rejections.not_holder(command.name, command.token)
         hold.count -= 1
         if hold.count == 0:

@@ -244,6 +244,20 @@ def permits_mismatch(lock: Lock, hold: Hold) -> Result:
     )
 
 
+def held_without_owner(lock: Lock) -> Result:
+    """Build the refusal of a request that cannot be told apart from an earlier one of its session.
+
+    It omits the fencing token, with which the caller might release another thread's lock.
+    """
+    return problem(
+        409,
+        "already_held",
+        f'lock "{lock.name}": another request of this session without an `owner` holds it, so '
+        "nothing was done. Send a unique `owner` for each thread, which can then wait or re-enter. "
+        "To retry an acquire, send the same Idempotency-Key with every attempt.",
+    )
+
+
 def limit_mismatch(lock: Lock, limit: int) -> Result:
     return problem(
         409,

@@ -16,11 +16,12 @@ starts again, and makes one pass for each home, at the node that serves that hom
 from __future__ import annotations
 
 import zlib
-from typing import Final
+from typing import Final, Literal
 
 from dss.base import limits
 from dss.base.control_keys import is_needed_by_tasks
-from dss.server.backing_store.ports import KeyPage
+from dss.base.task_state import spares_by_default, task_state_by_name, task_state_by_value
+from dss.server.backing_store.ports import KeyPage, ListedKey
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import DELETE, TAG_KEY_PREFIX
 from dss.server.services.cache import tags
@@ -36,6 +37,10 @@ PASS_CURSOR_CHARS: Final = len(COPIES_CURSOR_PREFIX) + limits.NAME_BYTES_MAX + 1
 """The length of the part of a cursor that names one home's pass. It exceeds every other cursor, so
 an older node refuses such a cursor instead of skipping keys.
 """
+READS_MAX: Final = 32
+"""How many values a deletion reads at a time to recognize task state. Each can have 1 MiB."""
+
+_Phase = Literal["loading", "stored", "cached"]
 
 
 async def list_keys(service: CacheService, prefix: str, after: str, limit: int) -> Keys:
@@ -45,16 +50,19 @@ async def list_keys(service: CacheService, prefix: str, after: str, limit: int) 
 
 
 async def delete_prefix(
-    service: CacheService, prefix: str, after: str, *, keep_control_state: bool = False
+    service: CacheService, prefix: str, after: str, *, keep_control_state: bool | None = None
 ) -> DeletedPage:
     """Delete one page of the keys that start with `prefix`.
 
     Args:
         after: the cursor that the previous page returned, or "" for the first page.
+        keep_control_state: whether to spare task state. None spares it unless `prefix` names it.
 
     Raises:
         DssError: some keys of this page were not deleted. Retry with the same cursor.
     """
+    if keep_control_state is None:
+        keep_control_state = spares_by_default(prefix)
     if len(after) < PASS_CURSOR_CHARS:
         if any(unreached.owner for unreached in service.unreached_homes().values()):
             return DeletedPage(0, _pass_cursors(service)[0])
@@ -88,28 +96,66 @@ async def _delete_next(
         elif node:
             raise to_error(served_elsewhere(node))
 
-    async def delete(page: KeyPage) -> str:
-        names = [n for n in page.names if not (keep_control_state and is_needed_by_tasks(n.key))]
-        names = [name for name in names if not home or service.ring.home(name.key) == home]
+    async def delete(page: KeyPage, phase: _Phase) -> str:
+        names = [name for name in page.names if not home or service.ring.home(name.key) == home]
+        if keep_control_state:
+            names, kept = await _without_task_state(service, names, phase)
+            if phase == "stored":  # The other phases list some of the same keys again.
+                result.kept += kept
         deleted = await _delete_page(service, KeyPage(names, ""))
         result.deleted += len(deleted)
-        result.control_keys_deleted += sum(map(is_needed_by_tasks, deleted))
+        if not keep_control_state:
+            result.control_keys_deleted += sum(map(is_needed_by_tasks, deleted))
         return page.after
 
     if not after:
         # One call handles all keys with a load lease, as a node has at most CACHE_LOAD_LEASES_MAX.
         cursor = ""
-        while cursor := await delete(await loading_keys(prefix, cursor)):
+        while cursor := await delete(await loading_keys(prefix, cursor), "loading"):
             pass
     if not after.startswith(COPIES_CURSOR_PREFIX):
-        if cursor := await delete(await service.memory.keys(prefix, after, limits.BATCH_ITEMS_MAX)):
+        page = await service.memory.keys(prefix, after, limits.BATCH_ITEMS_MAX)
+        if cursor := await delete(page, "stored"):
             result.next = cursor
             return result
         after = COPIES_CURSOR_PREFIX
     page = await cached_keys(prefix, after.removeprefix(COPIES_CURSOR_PREFIX))
-    if cursor := await delete(page):
+    if cursor := await delete(page, "cached"):
         result.next = COPIES_CURSOR_PREFIX + cursor
     return result
+
+
+async def _without_task_state(
+    service: CacheService, names: list[ListedKey], phase: _Phase
+) -> tuple[list[ListedKey], int]:
+    """Return the keys to delete, and the number of keys that are task state."""
+    to_delete: list[ListedKey] = []
+    ambiguous: list[ListedKey] = []
+    kept = 0
+    for name in names:
+        is_task_state = task_state_by_name(name.key)
+        if is_task_state is None:
+            ambiguous.append(name)
+        elif is_task_state:
+            kept += 1
+        else:
+            to_delete.append(name)
+    for start in range(0, len(ambiguous), READS_MAX):
+        reads = [(name, service.read(name.key)) for name in ambiguous[start : start + READS_MAX]]
+        for name, read in reads:
+            result = await read
+            if result.status == 404:
+                # Deleting a missing key could hit a result that a worker has just stored. Only a
+                # load lease needs the deletion, and workers take none.
+                if phase == "loading":
+                    to_delete.append(name)
+            elif result.status >= 400:
+                raise to_error(result)
+            elif task_state_by_value(name.key, result.value, result.content_type):
+                kept += 1
+            else:
+                to_delete.append(name)
+    return to_delete, kept
 
 
 async def _delete_page(service: CacheService, page: KeyPage) -> list[str]:

@@ -126,4 +126,6 @@ class DeletedPage(msgspec.Struct, omit_defaults=True):
     next: str | None
     """The cursor to pass as `after` to delete the next page, or null if no keys remain."""
     control_keys_deleted: int = 0
-    """How many of the deleted keys `keep_control_state` would have spared. Absent if 0."""
+    """How many of the deleted keys held control state or parts of large tasks. Absent if 0."""
+    kept: int = 0
+    """How many keys this request spared because they hold task state. Absent if 0."""

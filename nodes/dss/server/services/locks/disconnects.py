@@ -133,8 +133,8 @@ class DisconnectCleanup:
 def releases_for(command: Waiting, body: Any) -> list[Release]:
     """Return the commands that release locks whose grant never reached the client.
 
-    `body` is the result of the acquire request. Locks are re-entrant, and each command undoes only
-    one acquire. If the client has acquired the lock again since, it therefore keeps the lock.
+    `body` is the result of the acquire request. Each command undoes only that one acquire. If the
+    client has acquired the lock again since, it therefore keeps the lock.
 
     Two kinds of grant are never undone:
 

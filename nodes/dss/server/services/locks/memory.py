@@ -134,4 +134,6 @@ def _grows(machine: LockMachine, command: Any) -> bool:
         return False
     waits = session.waits.get(owner, ())
     locks = [machine.find_lock(name) for name in names if name not in waits]
+    if type(command) is Acquire and not command.owner and command.mode != "exclusive":
+        return bool(locks)  # It would get a hold of its own.
     return any(lock is None or (session.id, owner) not in lock.holders for lock in locks)

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import secrets
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final, Protocol, get_args
@@ -26,11 +24,9 @@ from dss.server.core.locks.commands import (
     KEYED_CODEC,
     LOCAL_OPS,
     READ_OPS,
-    Acquire,
     Break,
     Keyed,
     Read,
-    Release,
     SessionCreate,
     SessionKeepalive,
     WatchSession,
@@ -39,7 +35,6 @@ from dss.server.core.locks.commands import (
 )
 from dss.server.core.machine import Result, join_items, strip_array_header
 from dss.server.engine.ports import Consensus, Sink
-from dss.server.observe.logs import event
 from dss.server.observe.metrics import Registry
 from dss.server.services.locks.disconnects import DisconnectCleanup, Waiting
 from dss.server.services.locks.events import LockEvents, Watcher
@@ -47,9 +42,6 @@ from dss.server.services.locks.reads import LockReads, lock_machine
 from dss.server.services.locks.subscriptions import Subscriber, Subscriptions
 from dss.server.transport.ports import Transport
 
-log = logging.getLogger("dss.locks")
-
-REENTRY_WARNING_INTERVAL_S: Final = 60.0
 WITHDRAW_POLL_INTERVAL_S: Final = 0.01
 """How often a node that is shutting down checks whether its clients' waits have ended."""
 
@@ -88,7 +80,6 @@ class LockService:
         self._subscriptions = Subscriptions(self.events)
         self.disconnects = DisconnectCleanup(consensus, self.write, self._tasks)
         self._reads = LockReads(consensus, transport, self._tasks, read_timeout_ms)
-        self._next_reentry_warning_s = 0.0
 
     async def start(self) -> None:
         """Start serving reads that other nodes forward, and start publishing lock events.
@@ -279,24 +270,6 @@ class LockService:
         if isinstance(command, SessionCreate) and command.session is None:
             command = self.new_session(command)
         return self._consensus.call(LOCK_GROUP, _keyed(command, key) if key else command)
-
-    def warn_if_reentered(self, command: Acquire | Release) -> None:
-        """Log a warning if the session holds the command's lock repeatedly, without an `owner`.
-
-        The usual cause is threads that share a session and expect to exclude each other. Such an
-        acquire cannot be refused, because a single-threaded client may re-enter on purpose.
-        """
-        machine = lock_machine(self._consensus)
-        lock = machine.find_lock(command.name) if machine else None
-        hold = lock.holders.get((command.session, command.session)) if lock else None
-        if hold is None or hold.count == 1 or time.monotonic() < self._next_reentry_warning_s:
-            return
-        self._next_reentry_warning_s = time.monotonic() + REENTRY_WARNING_INTERVAL_S
-        event(
-            log, "lock_reentered_without_owner", level=logging.WARNING, lock=command.name,
-            hint="acquires that share a session and omit `owner` do not exclude each other: give "
-            "each thread or request its own `owner`",
-        )  # fmt: skip
 
     async def read(self, query: Read, *, unredacted: bool = False) -> Result:
         """Perform one linearizable read. With `unredacted`, the result shows full session ids."""

@@ -54,31 +54,6 @@ async def test_http__a_lock_from_session_to_release(consensus, http, app):
     assert (await get(http, f"/v1/sessions/{me}"))[0] == 404
 
 
-@pytest.mark.parametrize(
-    ("owner", "keys", "warnings"),
-    [({}, "abc", 1), ({}, "a", 0), ({}, "aa", 0), ({"owner": "request-1"}, "ab", 0)],
-    ids=["re-entered", "acquired once", "retried", "re-entered by an owner"],
-)
-@pytest.mark.parametrize("together", [False, True])
-def test_http_reentry__warns_once_if_it_has_no_owner(owner, keys, warnings, together, caplog):
-    path, names = (
-        ("/v1/locks:acquire", {"locks": ["a"]}) if together else ("/v1/locks/a/acquire", {})
-    )
-
-    @scenario
-    async def reenter(consensus, http, app):
-        _, session = await post(http, "/v1/sessions", {})
-        body = {"session": session["session"], **owner}
-        for key in keys:
-            response = await http.post(path, json=body | names, headers={"Idempotency-Key": key})
-            assert response.status == 200
-        if together:
-            assert (await post(http, "/v1/locks/a/release", body | {"token": 1}))[0] == 200
-
-    reenter()
-    assert caplog.messages.count("lock_reentered_without_owner") == warnings
-
-
 @scenario
 async def test_http_wait__ends_with_the_grant(consensus, http, app):
     _, one = await post(http, "/v1/sessions", {})

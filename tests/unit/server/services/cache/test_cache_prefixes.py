@@ -124,3 +124,90 @@ def test_incr_without_create__a_missing_or_invalidated_counter_is_404(tmp_path: 
             assert (await one.one("get", key=key))[0] == 404
 
     run_with_cache_streams(tmp_path, scenario)
+
+
+UUID = "0b9d3c1e-7a52-4f0e-9c11-5d2f6e8a4b70"
+TASK_STATE = {
+    "dss/results/mail/17": b"{}",
+    "dss/django-tasks/mail/17": b"{}",
+    "dss/schedules/mail/digest": b"{}",
+    "celery/revoked/7": b"1",
+    "celery/task/7": b"compressed",
+    "celery/eu_group/7": b"compressed",
+    "celery/exchange/orders": b"[]",
+    "celery/moved-to-redis": b"true",
+    "dramatiq/results/add/7": b"3",
+    "dramatiq/limits/mutex": b"true",
+    f"limits/rate-limit:fixed:{'a' * 64}": b"1",
+    "shop/chord/7/counter": b"1",
+    "shop/exchange/orders": b'[[{"exchange":"orders","exchange_type":"topic"},null]]',
+    f"shop/message/{'a' * 32}/0": b"chunk",
+    f"shop/eu:task/{UUID}": b"compressed",
+    "shop/task/order-7": b'{"status": "SUCCESS", "task_id": "order-7"}',
+    f"shop/task/order-8/{'a' * 32}/0": b"chunk",
+    f"shop/results/add/{UUID}": b"3",
+    "shop/limits/mutex": b'{"value":1,"writes":1,"write_ids":["a"]}',
+}
+CACHED_VALUES = (
+    "price/42", "shop/task/7", "shop/group/7", "shop/results/2027/january", "shop/limits/7",
+    "rates/exchange/usd", "flask::view/revoked", f"django::1:page/task/{UUID}", "celery/page",
+)  # fmt: skip
+
+
+async def fill(stream: RawStream) -> None:
+    values = TASK_STATE | dict.fromkeys(CACHED_VALUES, b"1")
+    await stream.request_many(*[("set", {"key": key, "value": values[key]}) for key in values])
+    as_json = {"value": b'{"task_id": 7}', "content_type": "application/json"}
+    assert (await stream.one("set", key=f"api/task/{UUID}", **as_json))[0] < 300
+
+
+async def remaining(stream: RawStream) -> set[str]:
+    return set((await stream.one("keys"))[1]["keys"])
+
+
+def test_clearing_the_cache__spares_task_state_but_no_similar_key(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        expected = {"deleted": len(CACHED_VALUES) + 1, "kept": len(TASK_STATE), "next": None}
+        await fill(one)
+        assert await pages(two, "delete_prefix", prefix="") == [expected]
+        assert await remaining(one) == TASK_STATE.keys()
+        await fill(one)
+        url = f"{setting.urls[1]}/v1/cache:delete-prefix"
+        async with setting.http.post(url, json={"prefix": ""}) as got:
+            assert await got.json() == expected
+        await pages(two, "delete_prefix", prefix="", keep_control_state=False)
+        assert await remaining(one) == set()
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_delete_prefix__deletes_task_state_only_if_the_prefix_names_it(tmp_path: Path) -> None:
+    naming = (
+        "dss/results/", "dss/schedules/mail/", "celery/", "dramatiq/", "shop/chord", "shop/task/",
+        "shop/eu:task/", "shop/results/add/", "shop/message/", "limits/rate-limit:",
+    )  # fmt: skip
+
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        await fill(one)
+        for prefix in ("d", "celery", "shop/", "shop/ta", "limits/"):
+            await pages(two, "delete_prefix", prefix=prefix)
+        for prefix in naming:
+            await pages(two, "delete_prefix", prefix=prefix, keep_control_state=True)
+        assert await remaining(one) >= TASK_STATE.keys()
+        for prefix in naming:
+            await pages(two, "delete_prefix", prefix=prefix)
+            assert not [key for key in await remaining(one) if key.startswith(prefix)]
+
+    run_with_cache_streams(tmp_path, scenario)
+
+
+def test_clearing_the_cache__ends_the_load_lease_of_a_key_named_like_a_result(
+    tmp_path: Path,
+) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        _, lease = await one.one("claim", key="shop/task/7")
+        await pages(two, "delete_prefix", prefix="")
+        status, _ = await one.one("set", key="shop/task/7", value=b"old", claim=lease["claim"])
+        assert status == 412
+
+    run_with_cache_streams(tmp_path, scenario)

@@ -57,8 +57,8 @@ _SESSION_ERRORS: Final = {
 }
 _WAIT_ERRORS: Final = {
     409: "The lock was not granted. Common codes are `lock_timeout` (`wait_ms` has "
-    "passed), `deadlock`, `superseded` (the same owner sent a newer request) and "
-    "`session_expired`."
+    "passed), `deadlock`, `superseded` (the same owner sent a newer request), "
+    "`already_held` (the session holds it without an owner) and `session_expired`."
 }
 _HOLD_ERRORS: Final = {
     409: "Usually `not_holder` (this session and owner do not hold the lock with this "
@@ -118,7 +118,7 @@ OPERATIONS: Final = {
     ),
     "POST /v1/locks/{name}/acquire": OperationDoc(
         "A lock does not have to be created first. Waiters are served in FIFO order, "
-        "adjusted by `priority`. A retry counts as a second, re-entrant acquire unless it "
+        "adjusted by `priority`. A retry counts as a second acquire unless it "
         "has the same `Idempotency-Key` or `seq`.",
         {200: Reply("The lock was granted.", _GRANT)},
         request={**_OWNER, "wait_ms": 5_000},

@@ -51,14 +51,15 @@ function deleteKey(key) {
 }
 
 async function deletePrefix(prefix, showProgress) {
-  let [count, after] = [0, ""];
+  let [count, kept, after] = [0, 0, ""];
   do {
     const request = { prefix, after, keep_control_state: true };
     const page = await cache.post("cache:delete-prefix", request);
-    [count, after] = [count + page.deleted, page.next];
+    [count, kept, after] = [count + page.deleted, kept + (page.kept ?? 0), page.next];
     showProgress(`Deleted ${plural(count, "key")} so far…`);
   } while (after);
-  return `Deleted ${plural(count, "key")}`;
+  const deleted = `Deleted ${plural(count, "key")}`;
+  return kept ? `${deleted}, and kept ${plural(kept, "key")} with task state` : deleted;
 }
 
 const PAIR_STATES = {
@@ -118,7 +119,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
   const poll = usePoll(() => loadKeys(prefix, cursor), [prefix, cursor], STORE_POLL_MS);
   const confirm = {
     title: `Delete all keys that start with “${prefix}”?`,
-    text: "This includes the keys on other pages. The values are deleted from the backing store too. Keys that waiting tasks need are kept.",
+    text: "This includes the keys on other pages. The values are deleted from the backing store too. Task state, such as results and revocations, is kept.",
   };
   const actions = html`
     <${Search} label="Search by prefix" parameter="prefix" value=${prefix} />
