@@ -113,7 +113,7 @@ async def dss(nodes: NodeProcesses, trials: int) -> Failovers:
             def acquire(
                 n: int, trial: int = trial, locks: StreamLocks = locks, session: str = session
             ) -> Awaitable[Any]:
-                args = {"session": session, "name": f"failover/{trial}/{n}"}
+                args = {"session": session, "owner": "main", "name": f"failover/{trial}/{n}"}
                 return locks.request("acquire", args)
 
             await with_retries(partial(acquire, -1))

@@ -208,6 +208,10 @@ class LockUser(DssUser):
                 return
             if response.status_code != 200:
                 response.failure(describe_failure(response))
+                if response.status_code == 409 and response.json().get("code") == "already_held":
+                    # An earlier acquire or release has failed, and left this session the lock.
+                    self.on_stop()
+                    self.session = ""
                 return
             token = response.json()["token"]
             if token <= self.newest.get(lock, 0):

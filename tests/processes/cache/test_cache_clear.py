@@ -25,7 +25,7 @@ def test_clear__deletes_cached_values_but_no_result_or_limit(namespace):
             results.store_result(message, value, 60_000)
         mutex = ConcurrentRateLimiter(DssRateLimiterBackend(client, namespace=namespace), "import")
         assert mutex._acquire()
-        storage = DssStorage(f"dss://{cluster.endpoints[0].removeprefix('http://')}/{namespace}")
+        storage = DssStorage(f"dss:///{namespace}")
         logins, limit = FixedWindowRateLimiter(storage), parse("1/hour")
         assert logins.hit(limit, "ann")
         client.cache.set(worker_result_key("mail", "7"), b"{}")

@@ -131,6 +131,14 @@ def test_lock_busy__exit_75_and_the_session_is_closed(
     assert node.requests[-1][0] == "DELETE /v1/sessions/s1"
 
 
+def test_lock_is_held_by_the_given_session__the_error_names_the_option(
+    serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = serve({"POST /v1/locks/a/acquire": (409, {"code": "already_held", "detail": "held"})})
+    assert dss(node, "lock", "acquire", "a", "--session", "s1") == 1
+    assert "omit --session" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("session", ["0123abcd", "0123abcd…"])
 @pytest.mark.parametrize("verb", ["release", "acquire"])
 def test_short_session_id__is_reported_as_short_and_not_as_expired(

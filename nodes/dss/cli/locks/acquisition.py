@@ -79,6 +79,13 @@ class Acquisition:
             else:  # two overlapping requests were both granted: release the extra hold
                 body = {"session": self._session, "token": response["token"]}
                 self._client.request("lock", "POST", f"{self._path}/release", body)
+        if granted is None and isinstance(failure, Problem) and failure.code == "already_held":
+            # The node's advice is to send an `owner`, for which this command has no option.
+            raise CliError(
+                "this session already holds the lock: omit --session to wait for it in a new one",
+                failure.exit_code,
+                failure.code,
+            )
         if granted is None:
             raise failure or CliError(
                 "the lock was not granted in time", EXIT_TRY_AGAIN, "lock_timeout"

@@ -541,7 +541,7 @@ class Cache:
 
         Args:
             keep_control_state: whether to spare task state, as `clear` does. By default it is
-                spared unless the prefix names it, as `celery/revoked/` does.
+                spared unless the prefix names it, as `celery/revoked` does.
         """
         options = deletion_options(prefix, keep_control_state)
         deleted = 0

@@ -268,7 +268,7 @@ class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
     """The `next` cursor of the previous page, or "" for the first page."""
     keep_control_state: bool | None = None
     """Whether to spare task state: control state, results, the bodies of large tasks and rate
-    limiters. By default it is spared unless `prefix` names it, as `celery/revoked/` does.
+    limiters. By default it is spared unless `prefix` names it, as `celery/revoked` does.
     """
 
 
