@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.cron_steps import step_problem
 from dss.base.errors import ConfigProblem
 from dss.deploy.backup_spec import BackupSpec
 from dss.deploy.crd import with_defaults
@@ -23,8 +24,11 @@ def backup_of_resource(obj: dict[str, Any]) -> BackupSpec:
         ConfigProblem: a field is unknown or invalid; the message names the field.
     """
     try:
-        return msgspec.convert(
+        spec = msgspec.convert(
             with_defaults(msgspec.to_builtins(BackupSpec()), obj["spec"]), BackupSpec
         )
     except msgspec.ValidationError as error:
         raise ConfigProblem(f"spec: {str(error).replace('$.', 'spec.')}.") from None
+    if problem := step_problem(spec.schedule):  # Kubernetes would accept it.
+        raise ConfigProblem(f"spec.schedule: {problem}.")
+    return spec

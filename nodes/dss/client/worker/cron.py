@@ -17,6 +17,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo
 
+from dss.base.cron_steps import step_problem
 from dss.base.errors import Invalid
 
 DAY_S: Final = 86_400
@@ -55,6 +56,8 @@ class Cron:
                 'hour, day of the month, month and day of the week, as in "30 8 * * mon-fri", '
                 f"or one of {', '.join(_NICKNAMES)}"
             ) from None
+        if problem := step_problem(self._expression):
+            raise Invalid(f"{expression!r:.100} is not a valid cron expression: {problem}")
 
     def __str__(self) -> str:
         """Return the expression and the zone's name, in a form that is equal in every process."""
