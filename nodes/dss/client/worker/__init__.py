@@ -7,6 +7,7 @@ Defining a worker and its tasks:
 
 * `base.py`: what the asyncio and the blocking worker share.
 * `options.py`: the worker's options, and their validation.
+* `declared_settings.py`: checks `queue_settings`, and keeps dead letters from running again.
 * `tasks.py`: a task's function, message format and retry policy.
 * `task_arguments.py`: converts JSON arguments and results to their annotated types.
 * `hooks.py`: the user's hooks around tasks and processes.
@@ -48,5 +49,6 @@ Processes:
 * `processes.py`: the supervising parent and its forked children.
 * `reaper.py`: the process between the parent and each child, which leaves no work running.
 * `shared_leases.py`: lets the parent extend and settle its children's leases.
+* `child_schedules.py`: hands a schedule that a child adds to the parent.
 * `stop_signals.py`: routes SIGTERM and SIGINT to the workers of this process.
 """

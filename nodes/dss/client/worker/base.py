@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, Unpack
 
 import msgspec
 
-from dss.base.errors import Invalid
+from dss.base.errors import DssError, Invalid
 from dss.base.escapes import EscapingFormatter
 from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
@@ -28,7 +28,9 @@ from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import apply_settings
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.capacity import Capacity
+from dss.client.worker.child_schedules import ChildSchedules
 from dss.client.worker.cron import Cron
+from dss.client.worker.declared_settings import queues_to_configure
 from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.forced_stops import ForcedStop
 from dss.client.worker.health import STOPPING, Health, WorkerHealth
@@ -37,6 +39,7 @@ from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues
 from dss.client.worker.outbox.base import OutboxBase
 from dss.client.worker.outbox.relay import Relays
+from dss.client.worker.prepared_calls import prepare_call
 from dss.client.worker.processes import Parent, Processes
 from dss.client.worker.reports import Reporter
 from dss.client.worker.runner import WorkerContext, run_queues
@@ -52,8 +55,8 @@ s, which leaves 5 s for requeueing unfinished tasks.
 """
 STOP_POLL_S: Final = 0.1
 """How often a worker checks for `stop` while it waits to apply its `queue_settings`."""
-
-_log = logging.getLogger("dss.worker")
+LATE_RETRIES_MAX: Final = 18
+"""The most retries that fit the default `max_deliveries`, which only a starting worker raises."""
 
 C = TypeVar("C")
 H = TypeVar("H", bound=Hook)
@@ -102,6 +105,12 @@ class WorkerBase(Generic[C]):
         self._schedules: dict[str, Schedule] = {}
         self._outboxes: list[OutboxBase] = []
         self._runs_schedules = True
+        self._start_schedule: Callable[[Schedule], None] | None = None
+        """Starts a further schedule while the worker runs."""
+        self._received: tuple[str, ...] = ()
+        """The queues of the current run, once it has chosen them."""
+        self._has_run_start_hooks = False
+        """True while it is too late in a run for a hook to reach each of its processes."""
         self._hooks = Hooks(may_await=self._may_await)
         self._undeclared = UndeclaredQueues()
         self._health = WorkerHealth(self._options, queues=0)
@@ -152,7 +161,25 @@ class WorkerBase(Generic[C]):
             )
         if task.name in self._tasks:
             raise Invalid(f"two tasks are called {task.name!r}: give one of them another name")
+        if self._received:
+            self._check_late_task(task)
         self._tasks[task.name] = task
+
+    def _check_late_task(self, task: SendableTask[..., Any]) -> None:
+        """Raise Invalid if the running worker would not run a new task as it is declared."""
+        subject = f"task {task.name!r}"
+        if task.queue not in self._received:
+            if self._options.queues is None:
+                raise _too_late(subject, f"does not receive from its queue {task.queue!r}")
+            return  # The option `queues` leaves this task to other workers.
+        self._check_reaches_all_processes(subject)
+        allowed = [other.retry_policy.retries for other in list(self._tasks.values())]
+        if task.retry_policy.retries > max([LATE_RETRIES_MAX, *allowed]):
+            raise _too_late(subject, "has not set its queue up for so many retries")
+
+    def _check_reaches_all_processes(self, subject: str) -> None:
+        if self._has_run_start_hooks and self._options.processes:
+            raise _too_late(subject, "has started its child processes without it")
 
     def schedule(
         self,
@@ -166,6 +193,9 @@ class WorkerBase(Generic[C]):
         catch_up: Duration | None = None,
     ) -> None:
         """Send `task` periodically while the worker runs. All workers together send each run once.
+
+        On a running worker, the schedule starts at once, and lasts until the program exits. Adding
+        the same schedule to it again has no effect.
 
         Args:
             task: a task, or the result of its `with_options`.
@@ -183,21 +213,32 @@ class WorkerBase(Generic[C]):
             raise Invalid(
                 f"schedule takes a function that @worker.task has decorated: {task!r:.60}"
             )
-        if self._is_running:
-            _log.warning("a schedule that is added to a running worker starts with its next run")
         name = task.name if name is None else name
         if not isinstance(name, str) or not name:
             raise Invalid(f"a schedule's name is a string, not {name!r:.60}")
-        if name in self._schedules:
-            raise Invalid(f"two schedules are called {name!r}: give one of them another `name`")
         if fixed := task._options.keys() & {"at", "delay", "dedup_id"}:
             raise Invalid(f"schedule {name!r} decides when to send: remove the option {min(fixed)}")
         if isinstance(args, str):
             raise Invalid(f"args is a list, not one str: [{args!r:.60}]")
         # Encoding the arguments now reports a bad one at the start, and not at the first run.
         body = msgspec.json.decode(json_text(task.body(tuple(args), dict(kwargs or {}))))
+        prepare_call(task, body)  # The same holds for a bad option, and for the size.
         catch_up_s = math.inf if catch_up is None else check_seconds("catch_up", catch_up) / 1_000
-        self._schedules[name] = Schedule(name, task, body, Cron(cron, timezone), catch_up_s)
+        self._add_schedule(Schedule(name, task, body, Cron(cron, timezone), catch_up_s))
+
+    def _add_schedule(self, schedule: Schedule) -> None:
+        name = schedule.name
+        stored = self._schedules.setdefault(name, schedule)  # atomic, because threads may race
+        # A retried task, or the start hook of each child process, repeats its call.
+        if stored is not schedule and not (self._is_running and stored.is_like(schedule)):
+            raise Invalid(f"two schedules are called {name!r}: give one of them another `name`")
+        if (start := self._start_schedule) is not None:
+            try:
+                start(stored)
+            except DssError:
+                if stored is schedule:
+                    del self._schedules[name]
+                raise
 
     def around_task(self, hook: H) -> H:
         """Register a generator function that wraps each attempt of each task. It is a decorator.
@@ -205,6 +246,7 @@ class WorkerBase(Generic[C]):
         The hook gets a `TaskCall`. The task runs at its `yield`, which raises the task's exception.
         A `def` hook runs in the task's thread, and an `async def` hook on the event loop.
         """
+        self._check_reaches_all_processes("this around_task hook")
         self._hooks.add_task_hook(hook)
         return hook
 
@@ -213,6 +255,8 @@ class WorkerBase(Generic[C]):
 
         If the function has a `yield`, the code after that runs when the process stops.
         """
+        if self._has_run_start_hooks:
+            raise _too_late("this on_process_start hook", "has already run its start hooks")
         self._hooks.add_process_hook(hook)
         return hook
 
@@ -257,6 +301,9 @@ class WorkerBase(Generic[C]):
         finally:
             running_workers.remove(self)
             self._is_running = False
+            self._has_run_start_hooks = False
+            self._received = ()
+            self._start_schedule = None
 
     @contextmanager
     def _serving_health(self) -> Iterator[None]:
@@ -274,7 +321,7 @@ class WorkerBase(Generic[C]):
         return {self.queue, *(self._options.queue_settings or ()), *self._task_queues()}
 
     def _task_queues(self) -> set[str]:
-        return {task.queue for task in self._tasks.values()}
+        return {task.queue for task in list(self._tasks.values())}
 
     def _on_queue_created(self, name: str) -> None:
         """Warn if a task's send has created a queue that this worker does not know."""
@@ -284,7 +331,7 @@ class WorkerBase(Generic[C]):
     async def _check_queue_names(self, client: Client) -> None:
         """Warn if this worker receives from a queue whose name is probably misspelt."""
         declared = self._declared_queues()
-        declared.update(schedule.task.queue for schedule in self._schedules.values())
+        declared.update(schedule.task.queue for schedule in list(self._schedules.values()))
         # The constructor's `queues` are suspect only if they leave out the queue of a task.
         if self._framework == "django" or self._task_queues() <= {*self._initial_queues}:
             declared.update(self._initial_queues)
@@ -307,23 +354,24 @@ class WorkerBase(Generic[C]):
         )
 
     def _start_schedulers(self, client: Client) -> Schedulers:
-        return Schedulers(client, self._schedules.values() if self._runs_schedules else ())
+        schedulers = Schedulers(client)
+        if self._runs_schedules:
+            # In this order, no schedule that another thread is adding can be missed.
+            self._start_schedule = schedulers.add
+            for schedule in list(self._schedules.values()):
+                schedulers.add(schedule)
+        return schedulers
 
     async def _apply_queue_settings(self, client: Client) -> None:
         """Apply `queue_settings` to the worker's queues. Wait out an outage, until `stop`."""
         if not (declared := self._options.queue_settings):
             return
-        known = {self.queue, *self.queues, *self._initial_queues}
-        known.update(task.queue for task in self._tasks.values())
-        known.update(schedule.task.queue for schedule in self._schedules.values())
-        if unknown := declared.keys() - known:
-            raise Invalid(
-                f"queue_settings names {min(unknown)!r}, but the worker's queues are "
-                f"{', '.join(sorted(known))}: correct the name, or add it to `queues`"
-            )
+        known = {self.queue, *self.queues, *self._initial_queues, *self._task_queues()}
+        known.update(schedule.task.queue for schedule in list(self._schedules.values()))
+        names = queues_to_configure(declared, self.queues, known)
 
         async def apply() -> None:
-            for queue in [client.queue(name) for name in declared if name in self.queues]:
+            for queue in map(client.queue, names):
                 attempt = partial(apply_settings, queue, declared[queue.name])
                 await retry_during_outage(queue.name, attempt)
 
@@ -338,6 +386,8 @@ class WorkerBase(Generic[C]):
 
     async def _work(self, client: Client) -> None:
         """Run the tasks and the schedules in this process."""
+        self._has_run_start_hooks = True
+        self._received = self.queues
         self._health.watch_loop()
         await self._apply_queue_settings(client)
         queues = [
@@ -358,6 +408,7 @@ class WorkerBase(Generic[C]):
                 await run_queues(queues, context, stopping, force_stop)
         finally:
             self._stop = None
+            self._start_schedule = None
             checking.cancel()
             await schedulers.end()
             await relays.end()
@@ -365,28 +416,37 @@ class WorkerBase(Generic[C]):
     def _work_as_parent(self, run: RunOnClient, child: Callable[[Parent], None]) -> None:
         """Supervise child processes that each call `child`. The schedules run in this process."""
 
-        async def begin(client: Client) -> tuple[LeaseKeeper, Schedulers, asyncio.Task[None]]:
+        async def begin(
+            client: Client,
+        ) -> tuple[LeaseKeeper, Schedulers, ChildSchedules, asyncio.Task[None]]:
             self._health.watch_loop()
             await self._apply_queue_settings(client)
             keeper = LeaseKeeper(client, queues, self._options.lease_s, processes.receipts)
             checking = asyncio.create_task(self._check_queue_names(client))
-            return keeper, self._start_schedulers(client), checking
+            from_children = ChildSchedules(self._tasks, self._add_schedule)
+            return keeper, self._start_schedulers(client), from_children, checking
+
+        def work_as_child(parent: Parent) -> None:
+            self._start_schedule = from_children.hand_over
+            self._has_run_start_hooks = False
+            self._work_as_child(child, parent)
 
         def on_killed(overdue: list[TimeLimit], held: list[Receipt]) -> None:
             run(lambda _: keeper.settle_killed(overdue, held))
 
         async def end(_: Client) -> None:
             checking.cancel()
+            await from_children.end()
             await schedulers.end()
             await keeper.end(processes.unfinished, processes.cut_off_reason, processes.requeued)
 
-        queues = self.queues
-        work = partial(self._work_as_child, child)
-        processes = Processes(work, self._options, queues, on_killed)
+        queues = self._received = self.queues
+        self._has_run_start_hooks = True
+        processes = Processes(work_as_child, self._options, queues, on_killed)
         self._health.children = processes.state
         close_before_fork()
         # A closed client raises here, instead of ending one child after another.
-        keeper, schedulers, checking = run(begin)
+        keeper, schedulers, from_children, checking = run(begin)
         self._stop = processes.stop
         try:
             if not self._stop_requested:
@@ -402,6 +462,7 @@ class WorkerBase(Generic[C]):
 
     async def _work_for(self, parent: Parent, client: Client) -> None:
         """Run the tasks in this child process."""
+        self._has_run_start_hooks = True
         queues = [
             SharedLeases(
                 requests_of(client.queue(name)), self._options.lease_s, parent.tables, index
@@ -418,6 +479,13 @@ class WorkerBase(Generic[C]):
                 await parent.run_child(partial(run_queues, queues, context))
         finally:
             await relays.end()
+
+
+def _too_late(subject: str, reason: str) -> Invalid:
+    return Invalid(
+        f"{subject} comes too late, because the running worker {reason}: register it before the "
+        "worker starts"
+    )
 
 
 def log_to_terminal() -> None:

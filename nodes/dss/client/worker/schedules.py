@@ -17,9 +17,11 @@ import asyncio
 import hashlib
 import logging
 import math
+import os
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
@@ -27,7 +29,7 @@ import msgspec
 
 from dss.base.backoff import Backoff
 from dss.base.control_keys import SCHEDULES_PREFIX
-from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
+from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import KIB
 from dss.base.names import fitting_key
 from dss.client.cache.values import Entry
@@ -63,6 +65,15 @@ class Schedule(NamedTuple):
     cron: Cron
     catch_up_s: float
     """How late a missed run may still be sent."""
+
+    def is_like(self, other: Schedule) -> bool:
+        """Return True if both schedules send the same messages at the same times."""
+
+        def definition(schedule: Schedule) -> tuple[object, ...]:
+            options = {**schedule.task._options, "queue": schedule.task.queue}
+            return options, schedule.body, str(schedule.cron), schedule.catch_up_s
+
+        return definition(self) == definition(other)
 
 
 class _Marker(msgspec.Struct, frozen=True):
@@ -225,19 +236,38 @@ async def _marker_timeout() -> AsyncIterator[None]:
 
 
 class Schedulers:
-    """Runs a worker's schedules from now until `end`. Create it on the client's event loop."""
+    """Runs each added schedule until `end`. Create it on the client's event loop."""
 
-    def __init__(self, client: Client, schedules: Iterable[Schedule]) -> None:
-        self._tasks = [
-            asyncio.create_task(Scheduler(client, each, time.time()).run(), name="dss-schedule")
-            for each in schedules
-        ]
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._loop = asyncio.get_running_loop()
+        self._pid = os.getpid()
+        self._context = copy_context()
+        """A schedule that a task adds must not inherit that task's attempt and trace."""
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._has_ended = False
+
+    def add(self, schedule: Schedule) -> None:
+        """Start a schedule from any thread, unless it is running."""
+        if self._pid != os.getpid():
+            raise Invalid(
+                f"schedule {schedule.name!r} would never run, because this process is a fork of "
+                "the worker's: add it in the task itself, or before the worker starts"
+            )
+        with suppress(RuntimeError):  # The worker and its loop have ended meanwhile.
+            self._loop.call_soon_threadsafe(self._start, schedule, context=self._context.copy())
+
+    def _start(self, schedule: Schedule) -> None:
+        if schedule.name not in self._tasks and not self._has_ended:
+            scheduler = Scheduler(self._client, schedule, time.time())
+            self._tasks[schedule.name] = asyncio.create_task(scheduler.run(), name="dss-schedule")
 
     async def end(self) -> None:
         """Stop sending."""
-        for task in self._tasks:
+        self._has_ended = True
+        for task in self._tasks.values():
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
 
 def _text(time_s: float) -> str:

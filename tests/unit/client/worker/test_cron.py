@@ -83,6 +83,18 @@ def check_runs(cron: Cron, runs: list[str]) -> None:
         ({"cron": "* 2 * 3 0L", "timezone": "Europe/Berlin"}, "matches no date"),
         ({"cron": "@reboot"}, "one of @hourly, @daily"),
         ({"cron": "0 5-0 * * *"}, "Bad hour"),
+        ({"cron": "*/90 * * * *"}, "only one minute"),
+        ({"cron": "*/120 * * * * *"}, "only one second"),
+        ({"cron": "0 */36 * * *"}, "only one hour"),
+        ({"cron": "0 3,9-17/12 * * *"}, "'9-17/12' goes beyond"),
+        ({"cron": "30/45 * * * *"}, "only one minute"),
+        ({"cron": "0 0 */45 * *"}, "only one day of the month"),
+        ({"cron": "0 0 L/2 * *"}, "only one day of the month"),
+        ({"cron": "0 0 1 NOV/3 *"}, "only one month"),
+        ({"cron": "0 0 * * mon/14"}, "only one day of the week"),
+        ({"cron": "0 0 * * sat-sun/2"}, "only one day of the week"),
+        ({"cron": "* * * * * */10"}, "seconds come first"),
+        ({"cron": "* * * * * */5"}, "seconds come first"),
         ({"cron": 60}, "not a string"),
         ({"timezone": "Berlin"}, "Europe/Berlin"),
         ({"timezone": None}, "time zone None"),
@@ -99,6 +111,30 @@ def test_invalid_schedule__is_refused_when_it_is_registered(options, message):
     worker.schedule(**valid, name="taken")
     with pytest.raises(Invalid, match=message):
         worker.schedule(**valid | options)
+
+
+@pytest.mark.parametrize(
+    ("expression", "interval_s"),
+    [
+        ("*/60 * * * *", 3_600),
+        ("5/60 * * * *", 3_600),
+        ("0 */24 * * *", 86_400),
+        ("0 0 * * */7", 7 * 86_400),
+        ("0 0-23/12 * * *", 12 * 3_600),
+        ("*/10 * * * * *", 10),
+    ],
+)
+def test_step_up_to_a_whole_period__repeats_at_the_interval_that_it_names(expression, interval_s):
+    cron = Cron(expression, "UTC")
+    first_s = cron.after(1_800_000_000)
+    assert cron.after(first_s) - first_s == interval_s
+
+
+@pytest.mark.parametrize("options", [{"prority": 1}, {"priority": 99}, {"ttl": -1}])
+def test_schedule_of_a_task_with_an_invalid_option__is_refused(options):
+    worker = Worker()
+    with pytest.raises(Invalid, match=next(iter(options))):
+        worker.schedule(worker.task("a")(print).with_options(**options), "* * * * *")
 
 
 def test_schedule_of_a_task_with_a_dedup_id__is_refused():

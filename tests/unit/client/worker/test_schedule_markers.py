@@ -158,7 +158,8 @@ async def test_send_fails__an_outage_is_retried_with_backoff_and_a_refusal_is_no
             raise error
 
     site._send.side_effect = send
-    running = Schedulers(site, [site.schedule])
+    running = Schedulers(site)
+    running.add(site.schedule)
     await sleep(700)
     await running.end()
     assert (times_s, len(all_tasks())) == ([0, 1, 3, 300, 301, 600], 1)
@@ -171,7 +172,8 @@ async def test_own_clock_is_corrected__warns_and_resumes_without_the_marker(monk
         schedules, "time", SimpleNamespace(time=lambda: time.monotonic() + offset_s)
     )
     site = Site(marker(BEFORE))
-    running = Schedulers(site, [site.schedule])
+    running = Schedulers(site)
+    running.add(site.schedule)
     await sleep(1)
     offset_s -= 86_400
     await sleep(100)
