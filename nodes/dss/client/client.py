@@ -47,14 +47,14 @@ from dss.client.locks.manager import Locks
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest
 from dss.client.notifications import notify, outdating
-from dss.client.open_clients import OpenClient, registered
+from dss.client.open_clients import OpenClient, Origin, isolations, origins, registered
 from dss.client.queues.queue import Queue
 from dss.client.queues.task_lookups import Results
 from dss.client.transport.cache_balancer import CacheBalancer
 from dss.client.transport.cache_router import CacheRouter
 from dss.client.transport.channel import Channel, DirectTransport
 from dss.client.transport.detours import Detours
-from dss.client.transport.discovery import Nodes, endpoints_of
+from dss.client.transport.discovery import DefaultEndpoint, Nodes, endpoints_of
 from dss.client.transport.http import HttpTransport, default_context, http_session
 from dss.client.transport.lock_router import LockRouter
 from dss.client.transport.node_streams import NodeStreams
@@ -319,14 +319,18 @@ class Connection(AsyncOnly):
     @scrubbed
     async def _open(self, direct: DirectTransport | None = None) -> Client:
         """Create the client. The blocking client passes its transport for direct calls."""
-        tls = self._tls or await default_context(self._endpoints)
+        is_default = all(isinstance(url, DefaultEndpoint) for url in self._endpoints)
+        # The default may date from an import, before a test cluster has replaced it.
+        endpoints = endpoints_of(None) if is_default and isolations else self._endpoints
+        tls = self._tls or await default_context(endpoints)
         if self._client is not None:
             raise DssError("this connection is in use: call connect() for another one")
         affinity = Affinity(self._name, self._made_at)
         async with AsyncExitStack() as stack:
             headers = identity_headers(self._name) | self._headers
             http = await stack.enter_async_context(http_session(headers, tls))
-            nodes = Nodes(http, self._endpoints, tls)
+            nodes = Nodes(http, endpoints, tls)
+            origins[nodes] = Origin(ref(affinity.loop), os.getpid(), is_default)
 
             def channel_to(kind: type[C], policy: RoutingPolicy) -> C:
                 return kind(policy, HttpTransport(policy.role, http, nodes), affinity, direct)
@@ -378,9 +382,8 @@ class Connection(AsyncOnly):
                 stack.push_async_callback(part.close)
             if near is not None:
                 stack.push_async_callback(near.close)
-            endpoints = frozenset(self._endpoints)
             is_blocking = direct is not None
-            entry = OpenClient(ref(client), ref(client.cache), endpoints, is_blocking, os.getpid())
+            entry = OpenClient(ref(client), ref(client.cache), ref(nodes), is_blocking, os.getpid())
             stack.enter_context(registered(entry))
             kept.push_async_callback(stack.pop_all().aclose)
             affinity.open = True

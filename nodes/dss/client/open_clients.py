@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
+from dss.client.transport.discovery import Nodes
+
 
 class OpenClient(NamedTuple):
     """A connected client. The references are weak, so that a forgotten client is still reported."""
@@ -16,15 +18,32 @@ class OpenClient(NamedTuple):
     client: ref[Any]
     cache: ref[Any]
     """The client's cache, which a program may keep without the client."""
-    endpoints: frozenset[str]
+    nodes: ref[Nodes]
     is_blocking: bool
     """True if the client is the inner part of a blocking client."""
     pid: int
+
+    @property
+    def endpoints(self) -> frozenset[str]:
+        nodes = self.nodes()
+        return frozenset(() if nodes is None else nodes.endpoints)
+
+
+class Origin(NamedTuple):
+    """Where and how a client has connected."""
+
+    loop: ref[asyncio.AbstractEventLoop]
+    pid: int
+    has_default_endpoints: bool
 
 
 _by_loop: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, list[OpenClient]]] = (
     WeakKeyDictionary()
 )
+origins: Final[WeakKeyDictionary[Nodes, Origin]] = WeakKeyDictionary()
+"""Each client's origin. An entry lasts as long as any part of the client, such as a queue."""
+isolations: Final[list[Any]] = []
+"""An item for each test cluster that replaces the default endpoints. See testing/isolation.py."""
 
 
 @contextmanager

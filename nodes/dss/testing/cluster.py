@@ -10,7 +10,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -20,12 +21,14 @@ from urllib.parse import quote, urlsplit
 from dss.base.errors import Invalid, Unavailable
 from dss.client.worker.base import running_workers
 from dss.testing import failures  # noqa: F401 - it records from before a test's first task
+from dss.testing.isolation import Isolation
 
 TIMEOUT_S: Final = 120.0
 """The timeout for the start and for each request. It is long because CI machines can stall."""
 _START_ATTEMPTS: Final = 3
 """Another process can take a free port before a node has bound it, so a failed start is retried."""
 _LOG_TAIL_CHARS: Final = 2_000
+_POLL_S: Final = 0.02
 _LOCK, _QUEUE, _CACHE = range(3)
 _IMMUTABLE_SETTINGS: Final = ("ordered", "partitions", "fair")
 _NO_HISTORY: Final = {"history_ms": None, "history_max_bytes": None}
@@ -37,7 +40,8 @@ class Cluster:
     """One lock node, one queue node and one cache node on 127.0.0.1, with temporary data.
 
     While the cluster runs, DSS_ENDPOINTS names it, so `connect()` needs no arguments. DSS_TOKEN and
-    DSS_CA_FILE are unset meanwhile. The nodes exit when this process ends, even if it is killed.
+    DSS_CA_FILE are unset meanwhile. Open clients with default endpoints use it too, and lose their
+    locks and leases. The nodes exit when this process ends, even if it is killed.
 
     Attributes:
         endpoints: the nodes' URLs as a comma-separated string, as `connect` takes them.
@@ -52,6 +56,7 @@ class Cluster:
     def __init__(self) -> None:
         self.endpoints = ""
         self._cleanup = ExitStack()
+        self._isolation: Isolation | None = None
         self._log = Path()
         self._process: subprocess.Popen[bytes]
         self._initial_queues: dict[str, dict[str, Any]] | None = None
@@ -73,17 +78,39 @@ class Cluster:
             with ExitStack() as cleanup:
                 if endpoints := self._start_process(cleanup):
                     self.endpoints = endpoints
-                    variables = {"DSS_ENDPOINTS": endpoints, "DSS_TOKEN": None, "DSS_CA_FILE": None}
-                    cleanup.callback(_set_variables, _set_variables(variables))
+                    cleanup.callback(setattr, self, "endpoints", "")
+                    self._isolate()
+                    cleanup.callback(self._end_isolation)
                     self._cleanup = cleanup.pop_all()
                     return
                 failure = self._failure("did not start")
         raise failure
 
     def stop(self) -> None:
-        """End the nodes, delete their data, and restore the environment variables."""
-        self.endpoints, self._initial_queues = "", None
+        """End the nodes, delete their data, and restore the environment and the earlier clients.
+
+        While a worker or consumer still runs, the clients stay away from their previous cluster.
+        """
+        self._initial_queues = None
         self._cleanup.close()
+
+    def _isolate(self) -> None:
+        """Make this the default cluster of the process, unless it is that already."""
+        if self._isolation is None and self.endpoints:
+            self._isolation = Isolation(self.endpoints, self._installation_id())
+
+    def _end_isolation(self) -> None:
+        isolation, self._isolation = self._isolation, None
+        if isolation is not None:
+            isolation.end()
+
+    def _installation_id(self) -> str:
+        """Return the cluster's id, which the lock node chooses soon after its first start."""
+        for _ in range(round(TIMEOUT_S / _POLL_S)):
+            if found := self._request(_LOCK, "GET", "/v1/cluster").get("installation_id"):
+                return str(found)
+            time.sleep(_POLL_S)
+        raise self._failure("has no installation id")
 
     def reset(self) -> None:
         """Delete all queues and cached values, and release all locks. Clients stay connected.
@@ -207,10 +234,3 @@ class Cluster:
 
 def _queue_path(name: str) -> str:
     return f"/v1/queues/{quote(name, safe='')}"
-
-
-def _set_variables(values: Mapping[str, str | None]) -> dict[str, str | None]:
-    """Set environment variables, or unset those that are None. Return their previous values."""
-    previous = {name: os.environ.pop(name, None) for name in values}
-    os.environ.update({name: value for name, value in values.items() if value is not None})
-    return previous

@@ -7,7 +7,7 @@ in the order that real time would give them.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import suppress
 from itertools import takewhile
 from typing import Any, Final, Literal, NamedTuple, get_args
@@ -40,12 +40,17 @@ class _Delayed(NamedTuple):
 
 
 class DelaySkipper:
-    """Skips the delays of one run."""
+    """Skips the delays of one run.
 
-    def __init__(self, skip: Skip, timeout_s: float) -> None:
+    Args:
+        only_backoffs: leave all other delays as they are, also those that would end earlier.
+    """
+
+    def __init__(self, skip: Skip, timeout_s: float, *, only_backoffs: bool) -> None:
         if skip not in get_args(Skip):
             raise Invalid(f'skip is "backoffs", "all" or "nothing", not {skip!r:.60}')
         self._skip = skip
+        self._only_backoffs = only_backoffs
         self._limit_s = timeout_s * _TIMEOUT_SLACK
         self._skipped_s = 0.0
         self._skipped_before_s: dict[tuple[str, str, int], float] = {}
@@ -73,9 +78,10 @@ class DelaySkipper:
     async def _peek(self, client: Client, queues: list[str]) -> list[_Delayed]:
         """Return the delayed messages, starting with the one that is due next."""
         found, skipped_before_s = [], {}
-        args = {"state": "delayed", "limit": LIST_ITEMS_MAX, "body_bytes_max": 0}
         for name in queues:
-            for item in (await requests_of(client.queue(name)).call("peek", args))["items"]:
+            async for item in _delayed_items(client.queue(name)):
+                if self._only_backoffs and not _has_backoff(item):
+                    continue
                 delay = name, item["id"], item["deliveries"]
                 skipped_before_s[delay] = self._skipped_before_s.get(delay, self._skipped_s)
                 due_s = item.get("due_ms", 0) / 1_000
@@ -110,6 +116,22 @@ class DelaySkipper:
         if due:
             self._skipped_s += max(0.0, next_s)
         return None
+
+
+async def count_chosen_delays(queue: Queue) -> int:
+    """Return how many of a queue's delayed messages wait for something other than a backoff."""
+    return sum([not _has_backoff(item) async for item in _delayed_items(queue)])
+
+
+async def _delayed_items(queue: Queue) -> AsyncIterator[Mapping[str, Any]]:
+    args: dict[str, Any] = {"state": "delayed", "limit": LIST_ITEMS_MAX, "body_bytes_max": 0}
+    while True:
+        page = await requests_of(queue).call("peek", args)
+        for item in page["items"]:
+            yield item
+        if page.get("next") is None:
+            return
+        args["cursor"] = page["next"]
 
 
 def _has_backoff(item: Mapping[str, Any]) -> bool:

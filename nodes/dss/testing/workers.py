@@ -21,8 +21,9 @@ from dss.client.worker.attempts import current_attempt
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.reports import Failure
 from dss.client.worker.schedules import Schedule
-from dss.testing.delays import DelaySkipper, Skip
+from dss.testing.delays import DelaySkipper, Skip, count_chosen_delays
 from dss.testing.failures import caused_by, failures_of_children, reported_error, take_failures
+from dss.testing.isolation import check_isolated
 from dss.testing.outboxes import OutboxMonitor
 
 _POLL_S: Final = 0.01
@@ -91,7 +92,8 @@ def run_until_empty(
         timeout: seconds after which TimeoutError is raised. Skipped backoffs count towards it,
             unless `skip` is "all".
         delayed: also wait for delayed tasks, which include retries, snoozed tasks, and the tasks
-            behind a timed pause.
+            that a pause or a delayed task holds back. With False, they stay queued,
+            except for the retries that `skip="backoffs"` runs.
         check: raise AssertionError if a task became a dead letter. The error is also an instance
             of the task's own exception, which is its `__cause__`.
         skip: which delays end as soon as no task can run: the "backoffs" after errors, or "all",
@@ -157,10 +159,10 @@ class _Monitor:
         self._worker = worker
         self._queues = worker.queues
         self._timeout_s = timeout_s
-        self._states = ("ready", "leased", "behind", *(("delayed",) if delayed else ()))
+        self._waits_for_delays = delayed
         self._check = check
         self._skips_nothing = skip == "nothing"
-        self._skipper = DelaySkipper(skip, timeout_s)
+        self._skipper = DelaySkipper(skip, timeout_s, only_backoffs=not delayed)
         self._schedules = _schedules_named(worker, schedules)
         self._outboxes = OutboxMonitor(worker)
         self._dead_before: dict[str, int] = {}
@@ -169,6 +171,7 @@ class _Monitor:
         self._ended_s = math.inf
 
     async def begin(self, client: Client) -> None:
+        check_isolated(client)
         await _check_clock()
         stats = await self._stats(client)
         self._dead_before = {name: each["dead_lettered"] for name, each in stats.items()}
@@ -188,7 +191,7 @@ class _Monitor:
             left = [
                 f"{each[state]} {state} in {name!r}"
                 for name, each in stats.items()
-                for state in self._states
+                for state in ("ready", "leased", "behind", "delayed")
                 if each[state]
             ]
             left = left or await self._outboxes.drain(client)
@@ -208,7 +211,7 @@ class _Monitor:
         """Skip delays. Return the reason if the run is to time out."""
         if clock_s() >= end_s:
             return f"after {self._timeout_s:g} s"
-        if "delayed" in self._states and (futility := await self._skipper.advance(client, stats)):
+        if futility := await self._skipper.advance(client, stats):
             return f"with a timeout of {self._timeout_s:g} s, and {futility}"
         return None
 
@@ -248,20 +251,31 @@ class _Monitor:
         stats = {}
         for name in self._queues:
             with suppress(NotFound):
-                each = stats[name] = await client.queue(name).stats()
-                if "delayed" not in self._states and each["ready"]:
-                    each["ready"] = await _count_unpaused(client.queue(name), each)
+                queue = client.queue(name)
+                stats[name] = await queue.stats()
+                if not self._waits_for_delays:
+                    stats[name] |= await self._without_delays(queue, stats[name])
         return stats
+
+    async def _without_delays(self, queue: Queue, stats: dict[str, Any]) -> dict[str, int]:
+        """Return the counts of the messages that a run with `delayed=False` waits for."""
+        backoffs = 0
+        if stats["delayed"] and not self._skips_nothing:
+            # A subtraction also counts a retry that has become due since `stats` was read.
+            backoffs = max(0, stats["delayed"] - await count_chosen_delays(queue))
+        ready = await _count_unpaused(queue, stats) if stats["ready"] else 0
+        # A message that is behind another one needs no count. That one is counted if it can run.
+        return {"ready": ready, "behind": 0, "delayed": backoffs}
 
 
 async def _count_unpaused(queue: Queue, stats: dict[str, Any]) -> int:
-    """Return how many of a queue's ready messages no timed pause holds back."""
-    if stats.get("pause_left_ms"):
+    """Return how many of a queue's ready messages no pause holds back."""
+    if stats.get("pause_left_ms") or (await queue.settings())["paused"]:
         return 0
     paused = 0
     with suppress(Conflict):  # The queue is not fair.
         for override in await queue.key_overrides():
-            if override["pause_left_ms"]:
+            if override["pause_left_ms"] or override["paused"]:
                 paused += (await queue.key_stats(override["key"]))["ready"]
     return int(stats["ready"] - paused)
 

@@ -184,6 +184,45 @@ def test_delay_is_not_to_be_skipped__the_task_keeps_waiting(client, steps, optio
     assert (len(runs), stats(client)["delayed"]) == (len(steps), 1)
 
 
+@pytest.mark.parametrize("pause", [0.05, 20], ids=["awaited", "skipped"])
+def test_backoffs_without_delayed__retries_run_and_chosen_delays_stay(client, monkeypatch, pause):
+    monkeypatch.setattr(delays, "LIST_ITEMS_MAX", 1)  # The retry is on a later page.
+    worker = sync.Worker(client)
+    timer, timer_runs = scripted(worker, name="timer")
+    asks, asks_runs = scripted(worker, Retry(delay=HOUR), name="asks")
+    job, runs = scripted(worker, ValueError(), ValueError(), pause=pause)
+    timer.with_options(delay=48 * HOUR).send()
+    timer.with_options(delay=50).send()  # It is due before the skipped backoffs have ended.
+    asks.send()
+    job.send()
+    run_until_empty(worker, skip="backoffs", delayed=False, timeout=HOUR)
+    assert (len(runs), len(asks_runs), timer_runs) == (3, 1, [])
+    assert stats(client)["delayed"] == 3
+
+
+def test_without_delayed__tasks_stay_behind_a_delayed_task_of_their_key(client):
+    worker = sync.Worker(client, queue_settings={"tasks": {"ordered": True}})
+    job, runs = scripted(worker, Snooze(HOUR))
+    for key in "aa":
+        job.with_options(key=key).send()
+    run_until_empty(worker, delayed=False, timeout=10)
+    assert (len(runs), stats(client)["delayed"], stats(client)["behind"]) == (1, 1, 1)
+
+
+@pytest.mark.parametrize(("key", "left"), [(None, 2), ("a", 1)])
+def test_without_delayed__tasks_stay_in_a_paused_queue_or_key(client, key, left):
+    worker = sync.Worker(client, queue_settings={"tasks": {"fair": True}})
+    job, runs = scripted(worker)
+    for tenant in "ab":
+        job.with_options(key=tenant).send()
+    client.queue("tasks").pause(key=key)
+    try:
+        run_until_empty(worker, delayed=False, timeout=10)
+        assert (len(runs), stats(client)["ready"]) == (2 - left, left)
+    finally:
+        client.queue("tasks").resume(key=key)
+
+
 def test_retry_depends_on_a_running_task__its_backoff_is_not_skipped_meanwhile(client):
     worker, done = sync.Worker(client), threading.Event()
 

@@ -17,6 +17,7 @@ from contextvars import Context
 from functools import lru_cache
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
 import msgspec
 
@@ -47,6 +48,7 @@ from dss.client.queues import blocked_loops
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.requests import OLDER_NODE_S
+from dss.client.transport.discovery import Nodes
 from dss.client.transport.older_nodes import OlderNode
 
 INTERVAL_S: Final = 1.0
@@ -70,6 +72,12 @@ _LEASE_LOST: Final = "its lease may have expired, so its result may belong to a 
 _BLOCKED: Final = "its worker's event loop is blocked. Wait for it, or kill the process"
 
 _log = logging.getLogger("dss.client")
+_started: Final[WeakSet[Heartbeats]] = WeakSet()
+
+
+def consumer_nodes() -> list[Nodes]:
+    """Return the nodes of each client on which a worker or consumer runs, of any framework."""
+    return [heartbeats.nodes for heartbeats in _started.copy()]
 
 
 class Running(NamedTuple):
@@ -126,9 +134,14 @@ class Heartbeats:
         self._clock_offset_s = math.inf
         """The nodes' Unix time minus `clock_s`, once a node has responded."""
 
+    @property
+    def nodes(self) -> Nodes:
+        return self._queue.channel.stream.nodes
+
     def start(self, sample: Callable[[], Sample], delay_s: float = 0.0) -> None:
         """Start reporting. Another thread calls `sample` while a handler blocks the loop."""
         self.stop()
+        _started.add(self)
         self._sample, self._sent = sample, None
         # A timer leaves no pending task behind if the loop closes. Its context has no trace.
         self._timer = self._loop.call_later(delay_s, self._tick, context=Context())
@@ -155,6 +168,7 @@ class Heartbeats:
             self._timer = self._loop.call_later(min(delay_s, INTERVAL_S), self._tick)
 
     def stop(self) -> None:
+        _started.discard(self)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

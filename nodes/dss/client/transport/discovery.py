@@ -32,9 +32,19 @@ REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 """The timeout of one discovery request. All nodes are queried concurrently."""
 
 
+class DefaultEndpoint(str):
+    """A URL that the program has not chosen. A test cluster replaces such endpoints.
+
+    The type keeps that fact when an integration checks the default, and passes it to `connect`.
+    """
+
+    __slots__ = ()
+
+
 @scrubbed
 def endpoints_of(given: str | Sequence[str] | None, *, tls: bool = False) -> list[str]:
     """Return the base URLs in `given`. The default is DSS_ENDPOINTS, or else a local cluster's."""
+    is_default = given is None or all(isinstance(url, DefaultEndpoint) for url in given)
     if given is None:
         given = os.environ.get("DSS_ENDPOINTS", "")
     parts = given.split(",") if isinstance(given, str) else given
@@ -44,7 +54,9 @@ def endpoints_of(given: str | Sequence[str] | None, *, tls: bool = False) -> lis
             # A password with a comma continues in the next part.
             shown = redact_url(",".join(urls[at:])).partition(",")[0]
             raise Invalid(f"endpoint {shown!r}: expected a URL such as http://127.0.0.1:8001")
-    return urls or local_endpoints(tls=tls)
+    if urls and not is_default:
+        return urls
+    return [DefaultEndpoint(url) for url in urls or local_endpoints(tls=tls)]
 
 
 _PLAIN: Final = "skipped: it is listed as http://, and all given endpoints are https://"
@@ -76,7 +88,7 @@ class Nodes:
     ) -> None:
         self.http = http
         self.tls = tls
-        self._given = list(endpoints)
+        self._given = [str(url) for url in endpoints]
         self._salt = os.urandom(8)  # Forked workers may all have the same seed for `random`.
         self.installation = Installation()
         self.installation.on_reset.add(self._forget)
@@ -96,6 +108,27 @@ class Nodes:
         """
         self._refreshing: asyncio.Task[None] | None = None
         self._is_refresh_due = False
+
+    @property
+    def endpoints(self) -> Sequence[str]:
+        """The base URLs from which the nodes are discovered."""
+        return self._given
+
+    def move_to(self, endpoints: Sequence[str], installation: str) -> None:
+        """Drop all connections, and use another cluster. Its installation id may be "", if unknown.
+
+        With the id, the previous cluster refuses any request that is still on its way there.
+        """
+        self._given = list(endpoints)
+        self._only_https = all(url.startswith("https://") for url in endpoints)
+        self._advertised = {}
+        self._skipped = {}
+        self._url_of = {}
+        self._role_of = {}
+        self.http.headers.pop(INSTALLATION_HEADER, None)
+        if installation:
+            self.http.headers[INSTALLATION_HEADER] = installation
+        self.installation.move_to(installation, endpoints)
 
     def were_reached(self) -> bool:
         """Return True if any node has ever responded to discovery."""
@@ -232,8 +265,12 @@ class Nodes:
     async def _refresh(self) -> None:
         # The user's endpoints may be gone, so also query the lock nodes that were discovered
         # earlier.
-        known = dict.fromkeys([*self._given, *self._by_role.get("lock", ())])
+        given = self._given
+        known = dict.fromkeys([*given, *self._by_role.get("lock", ())])
         views = await self._get_all(list(known), "/v1/cluster")
+        if given is not self._given:  # The views describe the cluster before `move_to`.
+            await self._refresh()
+            return
         self._is_token_accepted = bool(views)
         views = await self._own_views(views)
         for url, view in views.items():

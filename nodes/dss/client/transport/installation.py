@@ -20,7 +20,7 @@ What the client remembers, and what corrects it after a reset:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 from dss.base.installation import differ
@@ -72,9 +72,19 @@ class Installation:
                 "the cluster was reset or restored: installation %s has replaced %s. This client "
                 "continues with the new one, without its locks and leases", new, old,
             )  # fmt: skip
-            self.resets += 1
-            for callback in list(self.on_reset):
-                callback()
+            self._reset()
+
+    def move_to(self, installation: str, endpoints: Iterable[str]) -> None:
+        """Reset to the installation of other endpoints. Its id is "" if it is not known yet."""
+        self.id = installation
+        self._latest = dict.fromkeys(endpoints, installation) if installation else {}
+        self._members = set(self._latest)
+        self._reset()
+
+    def _reset(self) -> None:
+        self.resets += 1
+        for callback in list(self.on_reset):
+            callback()
 
     @contextmanager
     def watch(self, callback: Callable[[], None]) -> Iterator[None]:
