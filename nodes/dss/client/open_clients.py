@@ -9,8 +9,6 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
-from dss.client.transport.discovery import Nodes
-
 
 class OpenClient(NamedTuple):
     """A connected client. The references are weak, so that a forgotten client is still reported."""
@@ -18,7 +16,7 @@ class OpenClient(NamedTuple):
     client: ref[Any]
     cache: ref[Any]
     """The client's cache, which a program may keep without the client."""
-    nodes: ref[Nodes]
+    nodes: ref[Any]
     is_blocking: bool
     """True if the client is the inner part of a blocking client."""
     pid: int
@@ -40,8 +38,8 @@ class Origin(NamedTuple):
 _by_loop: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, list[OpenClient]]] = (
     WeakKeyDictionary()
 )
-origins: Final[WeakKeyDictionary[Nodes, Origin]] = WeakKeyDictionary()
-"""Each client's origin. An entry lasts as long as any part of the client, such as a queue."""
+origins: Final[WeakKeyDictionary[Any, Origin]] = WeakKeyDictionary()
+"""Each client's origin, by its `Nodes`, which live as long as any part of the client does."""
 isolations: Final[list[Any]] = []
 """An item for each test cluster that replaces the default endpoints. See testing/isolation.py."""
 
