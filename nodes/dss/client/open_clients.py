@@ -16,15 +16,32 @@ class OpenClient(NamedTuple):
     client: ref[Any]
     cache: ref[Any]
     """The client's cache, which a program may keep without the client."""
-    endpoints: frozenset[str]
+    nodes: ref[Any]
     is_blocking: bool
     """True if the client is the inner part of a blocking client."""
     pid: int
+
+    @property
+    def endpoints(self) -> frozenset[str]:
+        nodes = self.nodes()
+        return frozenset(() if nodes is None else nodes.endpoints)
+
+
+class Origin(NamedTuple):
+    """Where and how a client has connected."""
+
+    loop: ref[asyncio.AbstractEventLoop]
+    pid: int
+    has_default_endpoints: bool
 
 
 _by_loop: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, list[OpenClient]]] = (
     WeakKeyDictionary()
 )
+origins: Final[WeakKeyDictionary[Any, Origin]] = WeakKeyDictionary()
+"""Each client's origin, by its `Nodes`, which live as long as any part of the client does."""
+isolations: Final[list[Any]] = []
+"""An item for each test cluster that replaces the default endpoints. See testing/isolation.py."""
 
 
 @contextmanager
