@@ -1,11 +1,14 @@
 """The `cached` decorator: caches a function's results under keys built from its arguments.
 
 Keys are readable: `item/{item_id}` becomes `item/7`. Separators inside an argument are
-percent-encoded, so that an argument such as `7/price` cannot produce another call's key.
+percent-encoded, so that an argument such as `7/price` cannot produce another call's key. Calls that
+differ but have one key, such as those for 7 and "7", are told apart by call_identity.py.
 """
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
 import hashlib
 import inspect
 import logging
@@ -14,7 +17,6 @@ import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time
-from decimal import Decimal
 from enum import Enum
 from functools import partial, update_wrapper
 from operator import attrgetter
@@ -22,11 +24,18 @@ from string import Formatter
 from types import SimpleNamespace
 from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, get_type_hints, overload
 from urllib.parse import quote
-from uuid import UUID
 
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TAG_BYTES_MAX, CACHE_TAGS_MAX
 from dss.base.names import fitting_key
+from dss.client import open_clients
+from dss.client.cache.call_identity import (
+    KEY_TYPES,
+    annotated_class_name,
+    bound_values,
+    describe_constants,
+    omitted_from_field,
+)
 from dss.client.cache.single_flight import LoadOptions, Variant
 from dss.client.signatures import signature_of
 from dss.client.typed_values.conversion import check_type
@@ -37,11 +46,15 @@ R = TypeVar("R", covariant=True)
 _ENCODED: Final = re.compile(r"[^\w.-]")
 _SEPARATOR: Final = re.compile(r"[^\w.%!-]")
 """Matches a character that can separate two fields of a key template, because it never occurs in a
-percent-encoded argument.
+percent-encoded argument. The exception is `~`, which `Cached._digest` handles.
 """
 _KINDS: Final = "str, int, float, bool, None, Decimal, UUID, date, time or Enum"
 _FIELD: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
-_RECEIVERS: Final = ("self", "cls")
+_RECEIVERS: Final = frozenset(("self", "cls"))
+_NOT_STORED: Final = {"ttl": 0, "stale": 0, "cache_none": False, "stale_if_error": False}
+"""The options with which `get_or_load` does not store its result."""
+LOOP_CHECK_S: Final = 1.0
+"""How often a thread that waits for an event loop checks that the loop still runs."""
 _log = logging.getLogger("dss.client")
 
 
@@ -59,7 +72,7 @@ def key_text(name: str, value: Any) -> str:
         return f"!{value}"
     if isinstance(value, date | datetime | time):
         value = value.isoformat()
-    elif not isinstance(value, str | int | float | Decimal | UUID):
+    elif not isinstance(value, KEY_TYPES):
         raise Invalid(
             f"argument {name!r} is of type {type(value).__name__}, and a key is made of {_KINDS}: "
             f"name a part of it, as in {{{name.partition('.')[0]}.id}}, or leave it out by "
@@ -118,7 +131,8 @@ class Template(NamedTuple):
             if field:
                 name, _, attributes = field.partition(".")
                 if name not in arguments:
-                    raise TypeError(f"the key {self.text!r} needs the argument {name!r}")
+                    hint = ": pass the class first" if name == "cls" else ""
+                    raise TypeError(f"the key {self.text!r} needs the argument {name!r}{hint}")
                 value = arguments[name]
                 text += show(field, attrgetter(attributes)(value) if attributes else value)
         return text
@@ -146,6 +160,10 @@ class CacheSpec(NamedTuple):
                 raise Invalid(f"{name} takes a list of strings, not one str: [{given!r:.60}]")
         LoadOptions.of(key, **more)  # report bad options at decoration, and not at the first call
         return CacheSpec(Template.of(key), tuple(map(Template.of, tags)), frozenset(ignore), more)
+
+    def names(self) -> set[str]:
+        """Return the names of the arguments that the key or a tag uses."""
+        return self.key.names().union(*(tag.names() for tag in self.tags))
 
     def tag_only_fields(self) -> Template:
         """Return a template of the `{argument}` fields that only the tag templates use.
@@ -175,12 +193,15 @@ class Cached(Generic[P, R]):
         spec: CacheSpec,
         get_or_load: Callable[..., Any],
         delete: Callable[[str], Any],
+        find_cache: Callable[[], object] | None = None,
     ) -> None:
         update_wrapper(self, function)
         self._function = function
         self._spec = spec
         self._get_or_load = get_or_load
         self._delete = delete
+        self._find_cache = find_cache or partial(getattr, delete, "__self__", None)
+        """Returns the cache that `delete` uses, or None if that depends on the event loop."""
         self._receiver: tuple[Any, ...] = ()
         """The instance as a 1-tuple, if this is a bound method."""
         self._signature = signature_of(function)
@@ -191,14 +212,26 @@ class Cached(Generic[P, R]):
         self._is_class_method = in_class and [each.name for each in parameters[:1]] == ["cls"]
         self._tag_only = spec.tag_only_fields()
         self._logged: set[str] = set()
-        _check_arguments(self._name, self._signature, spec)
+        bound = bound_values(function)
+        _check_arguments(self._name, self._signature, bound, spec)
+        self._bound = {name: bound[name] for name in bound.keys() & _RECEIVERS}
+        """The `self` or `cls` that a template may name although it is not an argument."""
+        self._constants = describe_constants({n: bound[n] for n in bound.keys() - spec.ignore})
+        annotated = {each.name: annotated_class_name(function, each) for each in parameters}
+        self._fields = [
+            _Field(field, name, attributes, annotated.get(name, ""))
+            for field in sorted(spec.key.fields() | self._tag_only.fields())
+            for name, *attributes in [field.split(".")]
+            if name not in spec.ignore
+        ]
+        self._is_awaited_def = False
+        """True for a `def` function on the asyncio client, whose callers must still await it."""
         self._result_type = _ResultType(self._name, function, spec.more.get("type"))
         if inspect.iscoroutinefunction(get_or_load):
-            # `inspect.iscoroutinefunction` accepts any object with the attributes of a function.
-            # Django, Starlette and unittest.mock use it to decide whether to await a call.
-            for name in _FUNCTION_ATTRIBUTES:
-                vars(self).setdefault(name, getattr(_coroutine_function, name))
-            vars(self)["forget"] = partial(_forget_async, self)
+            _mark_async(self)
+            vars(self)["forget"] = _Forget(self)
+            layers = (function, inspect.unwrap(function))
+            self._is_awaited_def = not any(map(inspect.iscoroutinefunction, layers))
         elif inspect.iscoroutinefunction(function):
             # Not an error: `key` and `forget` work, and so does a call that finds a cached value.
             warnings.warn(
@@ -209,16 +242,20 @@ class Cached(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the cached result, or call the function and store its result."""
+        if self._is_awaited_def and not self._can_await():
+            raise Invalid(
+                f"{self._name} is cached with the asyncio client, so its result must be awaited on "
+                "the event loop. In `def` code, use cache.cached of dss.client.sync.connect()"
+            )
         given = (*self._receiver, *args)
         arguments = self._arguments(self._signature.bind(*given, **kwargs))
-        decoded_as = self._result_type.get(given[:1])
-        if self._tag_only.parts:
-            text = self._tag_only.fill(arguments, self._tag_text)
-            digest = hashlib.sha256(text.encode()).hexdigest()[:32]
-            decoded_as = Variant(decoded_as, digest, self._on_conflict)
-        options = {**self._spec.more, "type": decoded_as, "tags": self._tags(arguments)}
+        whole_key = self._spec.key.fill(arguments, key_text)
+        key = fitting_key(whole_key)
+        digest = self._digest(arguments, is_shortened=key != whole_key)
+        variant = Variant(self._result_type.get(given[:1]), digest, self._on_conflict)
+        options = {**self._spec.more, "type": variant, **self._tag_options(arguments)}
         load = partial(self._function, *given, **kwargs)
-        return self._get_or_load(self._key(arguments), load, **options)  # type: ignore[no-any-return]
+        return self._get_or_load(key, load, **options)  # type: ignore[no-any-return]
 
     def __get__(self, instance: Any, owner: Any = None) -> Cached[..., R]:
         if instance is None or self._receiver:
@@ -226,7 +263,7 @@ class Cached(Generic[P, R]):
         method = object.__new__(type(self))
         vars(method).update(vars(self), _receiver=(instance,), __signature__=self._bound_signature)
         if "forget" in vars(self):
-            vars(method)["forget"] = partial(_forget_async, method)
+            vars(method)["forget"] = _Forget(method)
         return method
 
     def __reduce__(self) -> str | tuple[Any, ...]:
@@ -241,7 +278,8 @@ class Cached(Generic[P, R]):
         # Since Python 3.13, `classmethod` does not call `__get__`, so `cls` is not passed here.
         if self._is_class_method and not any(map(inspect.isclass, given[:1])):
             signature = self._bound_signature
-        return self._key(self._arguments(signature.bind_partial(*given, **kwargs)))
+        arguments = self._arguments(signature.bind_partial(*given, **kwargs))
+        return fitting_key(self._spec.key.fill(arguments, key_text))
 
     # Without the first overload, pyright would take a blocking function that returns Any for an
     # asyncio one.
@@ -261,55 +299,76 @@ class Cached(Generic[P, R]):
 
         If you change the underlying data in a database, commit before you call this method.
         Otherwise a concurrent call may read the old data and cache it again.
+
+        With the asyncio client, await the call. In a thread without an event loop, such as that of
+        a `def` handler, it blocks instead.
         """
         return self._delete(self.key(*args, **kwargs))
 
     def _arguments(self, bound: inspect.BoundArguments) -> Mapping[str, Any]:
         bound.apply_defaults()
-        return bound.arguments
+        return {**self._bound, **bound.arguments}
 
-    def _key(self, arguments: Mapping[str, Any]) -> str:
-        return fitting_key(self._spec.key.fill(arguments, key_text))
+    def _digest(self, arguments: Mapping[str, Any], *, is_shortened: bool) -> str:
+        """Return a digest of what identifies a call besides its key, or "" if the key suffices."""
+        template = self._spec.key
+        omitted = [self._constants, *(field.omitted(arguments) for field in self._fields)]
+        if "~" in template.text or (is_shortened and "#" in template.text):
+            # An argument can contain the separator `~`, and a shortened key ends with `#` and a
+            # hash. Such a key could also be split into other arguments.
+            texts = template.fill(arguments, lambda field, value: f"({key_text(field, value)})")
+            if is_shortened or texts.count("~") > template.text.count("~"):
+                omitted.append(texts)
+        if not (self._tag_only.parts or any(omitted)):
+            return ""
+        text = self._tag_only.fill(arguments, _tag_text) + (repr(omitted) if any(omitted) else "")
+        return hashlib.sha256(text.encode()).hexdigest()[:32]
 
-    def _tags(self, arguments: Mapping[str, Any]) -> list[str]:
-        """Return the cache tags for one call's result, with its arguments filled in.
+    def _tag_options(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options of `get_or_load` that give one call's result its tags.
 
-        Each tag is returned in two spellings, with plain and with percent-encoded arguments, as far
-        as the limits on tags allow. `Cache.forget` then invalidates the result with either
-        spelling.
+        Each tag has two spellings, with plain and with percent-encoded arguments, so that
+        `Cache.forget` invalidates the result with either. If the limits on tags do not allow both,
+        the result is not stored, because `Cache.forget` could miss it.
         """
-        tags = [tag.fill(arguments, lambda _, value: f"{value}") for tag in self._spec.tags]
-        for template in self._spec.tags:
-            tag = template.fill(arguments, self._tag_text)
-            if tag in tags:
-                continue
-            if len(tags) < CACHE_TAGS_MAX and len(tag.encode()) <= CACHE_TAG_BYTES_MAX:
-                tags.append(tag)
-            else:
-                self._log_once(
-                    f"the tag {template.text!r} can only be forgotten as an f-string spells it: a "
-                    f"value has at most {CACHE_TAGS_MAX} tags of {CACHE_TAG_BYTES_MAX} bytes"
-                )
-        return tags
-
-    def _tag_text(self, field: str, value: Any) -> str:
-        """Encode a function argument as text for a cache tag, in the same way as for a cache key.
-
-        If keys do not support the argument's type, log that once and encode `f"{value}"` instead.
-        """
-        try:
-            return key_text(field, value)
-        except Invalid:
+        plain = [tag.fill(arguments, lambda _, value: f"{value}") for tag in self._spec.tags]
+        encoded = [tag.fill(arguments, _tag_text) for tag in self._spec.tags]
+        further = [tag for tag in dict.fromkeys(encoded) if tag not in plain]
+        is_too_long = any(len(tag.encode()) > CACHE_TAG_BYTES_MAX for tag in further)
+        if further and (is_too_long or len(plain + further) > CACHE_TAGS_MAX):
             self._log_once(
-                f"{{{field}}} in a tag is not a {_KINDS}, so its text may not identify it. "
-                f"Name an attribute, as in {{{field}.id}}"
+                f"a result is not cached, because its tags and their percent-encoded forms exceed "
+                f"{CACHE_TAGS_MAX} tags of {CACHE_TAG_BYTES_MAX} bytes. Use fewer or shorter tags"
             )
-            return key_text(field, f"{value}")
+            return {"tags": plain, **_NOT_STORED}
+        return {"tags": plain + further}
+
+    def _client_loops(self) -> list[asyncio.AbstractEventLoop]:
+        """Return the event loops, running or not, that have a client for this function."""
+        cache = self._find_cache()
+        return [
+            loop
+            for loop in open_clients.client_loops()
+            if cache is None or any(each.cache() is cache for each in open_clients.of_loop(loop))
+        ]
+
+    def _can_await(self) -> bool:
+        """Return True on an event loop, or if the caller can run the client's own loop."""
+        if asyncio._get_running_loop() is not None:  # noqa: SLF001
+            return True
+        loops = self._client_loops()
+        return bool(loops) and not any(loop.is_running() for loop in loops)
 
     def _on_conflict(self) -> None:
+        if self._tag_only.parts:
+            difference, remedy = self._tag_only.text, self._tag_only.text
+        else:
+            difference = "an argument's class or time zone, or in a closure's variable,"
+            remedy = "that difference"
         self._log_once(
-            f"calls that differ in {self._tag_only.text} keep replacing each other's result under "
-            f"the key {self._spec.key.text!r}. Put {self._tag_only.text} into the key"
+            f"calls that differ in {difference} keep replacing each other's result under the key "
+            f"{self._spec.key.text!r}. Put {remedy} into the key; or, if it does not change the "
+            "result, list its name in ignore"
         )
 
     def _log_once(self, message: str) -> None:
@@ -318,13 +377,86 @@ class Cached(Generic[P, R]):
             _log.warning("%s: %s", self._name, message)
 
 
-async def _forget_async(function: Cached[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Stand in for `forget`, because Starlette's `BackgroundTasks` awaits only an `async def`."""
-    return await Cached.forget(function, *args, **kwargs)
+class _Field(NamedTuple):
+    """A field of a template that identifies a call, such as `{user.id}`."""
+
+    text: str
+    name: str
+    attributes: list[str]
+    annotated: str
+    """The name of the class that the argument is annotated with, or ""."""
+
+    def omitted(self, arguments: Mapping[str, Any]) -> str:
+        """Describe what the field's text omits of a call's argument."""
+        try:
+            return omitted_from_field(arguments[self.name], self.attributes, self.annotated)
+        except TypeError:
+            raise _unidentified(self.text) from None
+
+
+def _tag_text(field: str, value: Any) -> str:
+    """Encode an argument as for a key or, if keys do not support its type, as an f-string does."""
+    with suppress(Invalid):
+        return key_text(field, value)
+    if f"{value}" == object.__repr__(value):  # No other process could spell its address.
+        raise _unidentified(field)
+    return key_text(field, f"{value}")
+
+
+def _unidentified(field: str) -> Invalid:
+    return Invalid(
+        f"{{{field}}} in a tag is not a {_KINDS}, so its text may not identify it. Name an "
+        f"attribute, as in {{{field}.id}}"
+    )
+
+
+class _Forget:
+    """The `forget` of the asyncio client. It blocks in a thread that cannot await it.
+
+    This is not a subclass of `partial`, whose `__call__` a further `partial` would bypass.
+    """
+
+    def __init__(self, function: Cached[..., Any]) -> None:
+        self._function = function
+        self.__name__ = "forget"
+        _mark_async(self)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        function = self._function
+        if function._can_await():  # noqa: SLF001
+            return Cached.forget(function, *args, **kwargs)
+        loops = [loop for loop in function._client_loops() if loop.is_running()]  # noqa: SLF001
+        if len(loops) > 1:
+            raise Invalid(
+                "nothing was forgotten, because several event loops have a client: await forget on "
+                "one of them, or pass cache= to the decorator"
+            )
+        if loops:
+            # An attribute in the key may query a database, so it must not be read on the loop.
+            deletion = Cached.forget(function, *args, **kwargs)
+            future = asyncio.run_coroutine_threadsafe(deletion, loops[0])
+            while loops[0].is_running() and not future.done():
+                concurrent.futures.wait([future], LOOP_CHECK_S)
+            if not future.cancel():
+                return future.result()
+        raise Invalid(
+            "the result may still be cached, because no event loop runs this function's client. "
+            "Connect when the application starts, or call cache.delete(function.key(…)) with "
+            "dss.client.sync"
+        )
+
+
+def _mark_async(target: object) -> None:
+    """Make `inspect.iscoroutinefunction` accept a callable, by giving it a function's attributes.
+
+    Django, Starlette and unittest.mock use that test to decide whether to await a call.
+    """
+    for name in _FUNCTION_ATTRIBUTES:
+        vars(target).setdefault(name, getattr(_coroutine_function, name))
 
 
 async def _coroutine_function(*args: Any, **kwargs: Any) -> Any:
-    """Do nothing. `Cached` copies this function's attributes to look async to `inspect`."""
+    """Do nothing. `_mark_async` copies this function's attributes."""
 
 
 _FUNCTION_ATTRIBUTES: Final = (
@@ -332,34 +464,28 @@ _FUNCTION_ATTRIBUTES: Final = (
 )  # fmt: skip
 
 
-def _check_arguments(name: str, signature: inspect.Signature, spec: CacheSpec) -> None:
-    """Check the `cached` decorator's options against the parameters of the decorated function.
+def _check_arguments(
+    name: str, signature: inspect.Signature, bound: Mapping[str, Any], spec: CacheSpec
+) -> None:
+    """Check the `cached` decorator's options against the decorated function, or raise Invalid.
 
-    Every parameter must appear in the key template, a tag template or `ignore`, and no other name
-    may appear there. Raise Invalid otherwise, but only warn if `self` or `cls` is left out.
+    Every parameter must appear in the key template, a tag template or `ignore`. So must a `self`
+    among the function's `bound` values. The other bound values may appear in `ignore`.
     """
     there = list(signature.parameters)
-    named = spec.key.names().union(*(tag.names() for tag in spec.tags))
-    unknown = sorted((named | spec.ignore) - {*there})
-    if unknown:
+    named = spec.names() | spec.ignore
+    unknown_fields = spec.names() - {*there, *(bound.keys() & _RECEIVERS)}
+    if unknown := sorted(unknown_fields | (spec.ignore - {*there, *bound})):
         raise Invalid(
             f"{name} has no argument {unknown[0]!r}; it has: {', '.join(there) or 'none'}"
         )
-    for index, each in enumerate(there):
-        if each in named | spec.ignore:
-            continue
-        if index or each not in _RECEIVERS:
+    for each in (*there, *(bound.keys() & {"self"})):
+        if each not in named:
+            field = {"self": "self.id", "cls": "cls.__name__"}.get(each, each)
             raise Invalid(
                 f"{name}: calls that differ in {each!r} would share the key {spec.key.text!r}. Put "
-                f"{{{each}}} into it; or, if it does not change the result, ignore=[{each!r}]"
+                f"{{{field}}} into it; or, if it does not change the result, ignore=[{each!r}]"
             )
-        example = "self.id" if each == "self" else "cls.__name__"
-        warnings.warn(
-            f"{name}: calls that differ in {each!r} share the key {spec.key.text!r}, and get each "
-            f"other's results. Put an attribute such as {{{example}}} into it; or, if it does not "
-            f"change the result, ignore=[{each!r}]",
-            stacklevel=4,  # the line of the decorator
-        )
 
 
 class _ResultType:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, ParamSpec, TypeVar
 
@@ -27,18 +26,6 @@ def _default_cache() -> Cache:
         "inside `async with connect(…)`, or connect when the application starts. In a test, "
         "run the application's lifespan, as `with TestClient(app)` does"
     )
-
-
-class _CachedDef(Cached[P, T]):
-    """A cached `def` function. It must be awaited, which a `def` handler cannot do."""
-
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        if asyncio._get_running_loop() is None and open_clients.application_loops():
-            raise Invalid(
-                f"{self._name} is decorated with dss.client.cached, so its result must be awaited "
-                "on the event loop. In `def` code, use cache.cached of dss.client.sync.connect()"
-            )
-        return super().__call__(*args, **kwargs)
 
 
 def cached(
@@ -81,8 +68,4 @@ def cached(
     async def delete(key: str) -> bool:
         return await find().delete(key)
 
-    def decorate(function: Callable[P, Awaitable[T]]) -> Cached[P, Awaitable[T]]:
-        is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
-        return (Cached if is_async else _CachedDef)(function, spec, get_or_load, delete)
-
-    return decorate
+    return lambda function: Cached(function, spec, get_or_load, delete, cache)

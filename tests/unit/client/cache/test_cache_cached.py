@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypedDict
@@ -262,18 +263,26 @@ def test_attribute_that_only_a_tag_names__separates_results_unless_ignored(tmp_p
     run_blocking(tmp_path, scenario)
 
 
-def test_self_or_cls_is_not_in_the_key__warns_at_the_decorator(tmp_path: Path) -> None:
-    def scenario(client: sync.Client) -> None:
-        def method(self: Any, year: int) -> None: ...
-        def class_method(cls: Any, year: int) -> None: ...
+def test_instance_or_class_is_not_in_the_key__is_refused_however_it_is_bound() -> None:
+    class Customer:
+        id = 7
 
-        for function, name in ((method, "self"), (class_method, "cls")):
-            with pytest.warns(UserWarning, match=rf"ignore=\['{name}'\]") as caught:
-                client.cache.cached("{year}")(function)
-            assert caught[0].filename == __file__
-            client.cache.cached("{year}", ignore=[name])(function)
+        def __call__(self, year: int) -> None: ...
 
-    run_blocking(tmp_path, scenario)
+        def closure(self) -> Callable[[int], int]:
+            return lambda year: self.id + year
+
+    def class_method(cls: Any, year: int) -> None: ...
+
+    ann = Customer()
+    bound = (ann, ann.__call__, partial(Customer.__call__, ann), ann.closure())
+    for function in (Customer.__call__, *bound):
+        with pytest.raises(Invalid, match=r"\{self.id\}.*ignore=\['self'\]"):
+            cached(function, "{year}")
+        assert cached(function, "{year}", ignore=["self"]).key(year=1) == "1"
+    assert {cached(function, "{self.id}/{year}").key(1) for function in bound} == {"7/1"}
+    with pytest.raises(Invalid, match=r"\{cls.__name__\}.*ignore=\['cls'\]"):
+        cached(class_method, "{year}")
 
 
 @pytest.mark.slow
@@ -294,21 +303,27 @@ def test_tag__can_be_forgotten_in_escaped_and_in_plain_form(tmp_path: Path, valu
     run_blocking(tmp_path, scenario)
 
 
-def test_tags_that_cannot_be_escaped__still_work_and_are_logged_once(
+def test_both_spellings_of_the_tags_exceed_the_limit__the_result_is_not_cached(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def scenario(client: sync.Client) -> None:
-        @client.cache.cached("k", tags=[f"{n}/{{path}}" for n in range(8)])
+        @client.cache.cached("k", ttl=60, stale=5, tags=[f"{n}/{{path}}" for n in range(8)])
         def name(path: Path) -> str:
             return path.name
 
-        assert [name(Path("/a")), name(Path("/a"))] == ["a", "a"]
-        client.cache.forget("7//a")
-        assert client.cache.get("k") is None
-        assert sum("Name an attribute" in each for each in caplog.messages) == 1
-        assert sum("'7/{path}' can only be forgotten" in each for each in caplog.messages) == 1
+        assert [name(Path("/a")), name(Path("/a")), client.cache.get("k")] == ["a", "a", None]
+        assert [name(Path("b")), client.cache.get("k")] == ["b", "b"]
+        assert sum("a result is not cached" in each for each in caplog.messages) == 1
 
     run_blocking(tmp_path, scenario)
+
+
+def test_tag_names_an_object_that_its_text_may_not_identify__is_refused() -> None:
+    def show(user: Any) -> None: ...
+
+    for user, ignore in ((User(5), []), (object(), ["user"])):
+        with pytest.raises(Invalid, match=r"Name an attribute, as in \{user.id\}"):
+            cached(show, "k", tags=["user/{user}"], ignore=ignore)(user)
 
 
 def test_cached_function_of_the_asyncio_client__is_a_coroutine_function(tmp_path: Path) -> None:
@@ -389,7 +404,7 @@ from dss.client.cache.cached import Cached, CacheSpec
 
 def cached(key, **options):
     async def get_or_load(key, load, *, type, tags):
-        return type
+        return type.type
     return lambda function: Cached(function, CacheSpec.of(key, (), **options), get_or_load, str)
 
 def scope():
