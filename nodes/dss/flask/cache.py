@@ -15,6 +15,7 @@ from datetime import timedelta
 from functools import lru_cache, partial, wraps
 from typing import Any, Final, TypeVar, cast
 from urllib.parse import quote
+from weakref import WeakSet
 
 from flask_caching.backends.base import BaseCache
 
@@ -35,7 +36,11 @@ _OPTIONS: Final = ("ca_file", "cache_wait", "endpoints", "headers", "name", "nea
 _SIGNATURE_BYTES: Final = 32
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
 _MISSING: Final = object()
+_DEFAULT_PREFIX: Final = "flask_cache_"
+"""The CACHE_KEY_PREFIX that Flask-Caching gives every cache whose application sets none."""
 _log = logging.getLogger("dss.flask")
+_unprefixed: Final[WeakSet[DssCache]] = WeakSet()
+"""This process's caches that were created without a `key_prefix`."""
 
 
 def cache_call(method: F) -> F:
@@ -90,11 +95,15 @@ class DssCache(BaseCache):
             for one in (secret_key, *fallback_keys)
         ]
         self.key_prefix = key_prefix or ""
+        self._siblings: Mapping[Any, Any] = {}
+        """The application's caches, if this one has the default CACHE_KEY_PREFIX."""
         if not callable(key_prefix):
             self._prefix()
         load_redis_errors()
         self._client = shared_client(**{"name": "flask", **options})
         self._values_under = lru_cache(partial(ChunkedCache, self._client))
+        if key_prefix is None:
+            _unprefixed.add(self)
 
     @classmethod
     @scrubbed
@@ -108,7 +117,13 @@ class DssCache(BaseCache):
             "fallback_keys": app.config.get("SECRET_KEY_FALLBACKS") or (),
             "key_prefix": config.get("CACHE_KEY_PREFIX"),
         }
-        return cls(**defaults | kwargs)
+        cache = cls(**defaults | kwargs)
+        is_explicit = "key_prefix" in kwargs or app.config.get("CACHE_KEY_PREFIX") is not None
+        if cache.key_prefix == _DEFAULT_PREFIX and not is_explicit:
+            # The siblings are checked at each call. Now, they may still include the backend that
+            # this one replaces in a second `init_app`.
+            cache._siblings = getattr(app, "extensions", {}).get("cache", {})
+        return cache
 
     def __getattr__(self, name: str) -> Any:
         if name in ("_read_client", "_write_client"):
@@ -116,11 +131,22 @@ class DssCache(BaseCache):
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     def _prefix(self) -> str:
+        if len(self._siblings) > 1:
+            self._refuse_shared_keys()
         given = self.key_prefix() if callable(self.key_prefix) else self.key_prefix
         prefix = f"flask:{quote(given, safe='')}:"
         if len(prefix) > PREFIX_BYTES_MAX:
             raise Invalid(f"shorten CACHE_KEY_PREFIX by {len(prefix) - PREFIX_BYTES_MAX} bytes")
         return prefix
+
+    def _refuse_shared_keys(self) -> None:
+        backends = (one for one in self._siblings.values() if isinstance(one, DssCache))
+        if sum(one.key_prefix == self.key_prefix for one in backends) > 1:
+            raise Invalid(
+                "two caches of this application have the default CACHE_KEY_PREFIX, so they would "
+                "share their keys. Give each its own. If they are meant to share keys, or use "
+                f'different clusters, set app.config["CACHE_KEY_PREFIX"] = "{_DEFAULT_PREFIX}"'
+            )
 
     @property
     def _values(self) -> ChunkedCache:
@@ -225,6 +251,12 @@ class DssCache(BaseCache):
     @cache_call
     def clear(self) -> bool:
         """Delete the keys of this prefix. This scans the whole backing store."""
+        if self in _unprefixed and len(_unprefixed) > 1:
+            raise Invalid(
+                "nothing was cleared, because another DssCache also has no key_prefix, and may "
+                "hold sessions. Give the cache that you clear its own key_prefix. If they are "
+                'meant to share keys, pass key_prefix=""'
+            )
         self._values.delete_prefix(self._prefix())
         return True
 

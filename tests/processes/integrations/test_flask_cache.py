@@ -1,10 +1,12 @@
 """The backend for Flask-Caching, on a real cluster."""
 
+import gc
 import os
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -16,6 +18,7 @@ from flask_limiter import Limiter
 import dss.limits  # noqa: F401 (registers dss://)
 from dss.base.errors import DssError, Invalid
 from dss.client.sync import shared
+from dss.flask import DssCache
 from helpers.processes.dss_up import environment
 from helpers.processes.free_ports import free_port
 from helpers.waiting import wait_until
@@ -76,6 +79,33 @@ def test_a_cached_view__runs_once_until_the_cache_is_cleared(new_cache, path):
     view = cache.cached()(lambda: calls.append(request.path) or str(len(calls)))
     with cache.app.test_request_context(path):
         assert [view(), view(), cache.clear(), view()] == ["1", "1", True, "2"]
+
+
+def test_two_caches_with_the_default_prefix__are_refused_until_it_is_explicit(new_cache):
+    app, key = Flask("shop"), uuid4().hex
+    app.config.update(SECRET_KEY="first", CACHE_TYPE="dss.flask.DssCache")
+    pages = Cache(app)
+    pages.init_app(app)
+    Cache(app, config={"CACHE_KEY_PREFIX": "other"})
+    assert pages.set(key, 1)
+    for cache in (Cache(app), pages):
+        for call in (cache.clear, partial(cache.get, key)):
+            with pytest.raises(Invalid, match="default CACHE_KEY_PREFIX"):
+                call()
+    app.config["CACHE_KEY_PREFIX"] = "flask_cache_"
+    assert [Cache(app).get(key), Cache(app).get(key)] == [1, 1]
+
+
+def test_two_cachelib_caches_without_a_prefix__clear_spares_the_sessions(new_cache):
+    pages, sessions = DssCache("first"), DssCache("first")
+    sessions.set("session:1", {"user": 7})
+    with pytest.raises(Invalid, match="nothing was cleared"):
+        pages.clear()
+    assert DssCache("first", key_prefix="pages").clear()
+    assert sessions.get("session:1") == {"user": 7}
+    del sessions
+    gc.collect()
+    assert pages.clear()
 
 
 def test_memoize__is_invalidated_for_one_argument_or_for_all(new_cache):
