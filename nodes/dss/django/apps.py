@@ -7,6 +7,8 @@ from importlib import import_module
 
 from django.apps import AppConfig
 
+from dss.django.checks import refuse_shared_keys
+
 
 class DssConfig(AppConfig):  # type: ignore[misc] # Django has no types
     name = "dss.django"
@@ -14,6 +16,7 @@ class DssConfig(AppConfig):  # type: ignore[misc] # Django has no types
     verbose_name = "DSS"
 
     def ready(self) -> None:
-        """Load the transport at startup, so that the first request to send a task need not."""
+        """Refuse unsafe settings, and load the transport before the first request needs it."""
+        refuse_shared_keys()
         if "celery" in sys.modules:
             import_module("dss.celery")

@@ -31,7 +31,7 @@ from dss.client.redis_errors import CONNECTION_ERRORS, add_redis_bases, load_red
 from dss.client.sync import Client, connect
 from dss.client.sync.chunked_cache import ChunkedCache, is_large
 from dss.client.transport.older_nodes import OlderNode
-from dss.django.checks import check_caches
+from dss.django.checks import check_caches, refuse_shared_keys
 from dss.django.client_argument import accept_client_argument
 from dss.django.key_patterns import KeyPattern, escape, shortened_head
 from dss.django.options import (
@@ -43,7 +43,7 @@ from dss.django.options import (
     review,
 )
 from dss.django.outages import handle_outage, may_ignore_outage, raises_outage
-from dss.django.raw_redis import CACHE_ATTRIBUTES, missing_attribute, remember_lock, warn_if_lock
+from dss.django.raw_redis import CACHE_ATTRIBUTES, is_lock_key, missing_attribute, remember_lock
 from dss.django.scrubbing import scrub_methods
 from dss.django.signing import MISSING, Codec, is_counter
 
@@ -91,10 +91,12 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         given = params.get("OPTIONS", {})
         if errors := [f"{e.problem}. {e.hint}" for e in review(given, location) if e.is_error]:
             raise ImproperlyConfigured(f"CACHES: {' '.join(errors)}")
+        if self.key_prefix == "":  # The project may lack "dss.django" in INSTALLED_APPS.
+            refuse_shared_keys()
         self._codec = Codec(given)
         self._follows_django_redis = follows_django_redis(given)
         self._ignore_exceptions = ignores_exceptions(given)
-        self._lock_until_commit = given.get(LOCK_UNTIL_COMMIT)
+        self._lock_until_commit = given.get(LOCK_UNTIL_COMMIT) in (None, True)
         self._connect: dict[str, Any] = {"endpoints": location_of(location) or None}
         self._connect |= {
             to: given[name] for name, to in CONNECT_ARGUMENTS.items() if name in given
@@ -159,9 +161,23 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def validate_key(self, key: Any) -> None:
         """Warn of a key that memcached would refuse. Ordinary keys skip Django's slow check."""
         if self._follows_django_redis:  # It accepts any key.
-            warn_if_lock(key)
+            if is_lock_key(key):
+                self._refuse_held_lock(key)
         elif len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
             super().validate_key(key)
+
+    def _refuse_held_lock(self, key: str) -> None:
+        """Raise for the key of a held lock, which the same call would see or release on Redis."""
+        with suppress(*CONNECTION_ERRORS):  # The cache call itself handles an outage.
+            if self._dss_client.election(self._lock_name(key)).leader() is not None:
+                raise Invalid(
+                    "this key is the name of a held lock, which cache methods neither see nor "
+                    "release: use the lock's locked() and release(), or give the value another key"
+                )
+
+    def _lock_name(self, key: str) -> str:
+        # A key may be a URL, whose empty segment a lock's name must not have.
+        return fitting_key(self._prefix + key.replace("%", "%25").replace("/", "%2F"))
 
     @staticmethod
     def _seconds(timeout: Duration | None) -> float | None:
@@ -415,13 +431,21 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             strict.default_timeout = strict.ttl(key, version)
         return BaseCache.incr_version(strict, key, delta, version)
 
-    @may_ignore_outage
     def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> bool:
         """Delete a key. django-redis's `prefix` replaces the KEY_PREFIX."""
         if prefix is None:
-            return self._values.delete(self._key(key, version))
-        made = self.key_func(key, prefix, self.version if version is None else version)
-        return self._values.delete(fitting_key(_prefix_of(prefix) + made))
+            key = self._key(key, version)
+        else:
+            made = self.key_func(key, prefix, self.version if version is None else version)
+            key = fitting_key(_prefix_of(prefix) + made)
+        try:
+            return self._values.delete(key)
+        except CONNECTION_ERRORS as error:
+            # A logout must not report success while a copy of the cookie remains valid.
+            is_logout = cache_sessions.KEY_PREFIX in key
+            if not handle_outage(error, ignore=self._ignore_exceptions and not is_logout):
+                raise
+            return None  # type: ignore[return-value] # as in django-redis
 
     @may_ignore_outage
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int | None:
@@ -455,9 +479,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
         made = self.make_key(key, version=version)
         remember_lock(made)
-        # A key may be a URL, whose empty segment a lock's name must not have.
-        escaped = made.replace("%", "%25").replace("/", "%2F")
-        name = fitting_key(self._prefix + escaped)
+        name = self._lock_name(made)
         until_commit = self._lock_until_commit if dss_until_commit is None else dss_until_commit
         return Lock(
             self._dss_client, name, timeout, blocking, blocking_timeout, thread_local, until_commit

@@ -4,24 +4,39 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import combinations
-from typing import Any
+from typing import Any, Final
 
 from django.conf import settings
 from django.contrib.sessions.backends import cache as cache_sessions
-from django.contrib.sessions.backends import cached_db
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from dss.base.errors import Invalid
 from dss.client.cache.requests import CacheLimits
 from dss.client.transport.discovery import endpoints_of
-from dss.django.options import follows_django_redis, ignores_exceptions, location_of, review
+from dss.django.options import follows_django_redis, location_of, review
+
+_SHARED: Final = "In one DSS cluster they share their keys, and clear() on either deletes both."
 
 
 def check_caches(**_: Any) -> list[Any]:
-    """Return the warnings about the project's DSS caches."""
-    found = _problems({alias: one for alias, one in settings.CACHES.items() if _is_dss(one)})
-    return [checks.Warning(text, hint=hint, id=code) for code, text, hint in found]
+    """Return the errors and warnings about the project's DSS caches."""
+    caches = _dss_caches()
+    errors = [checks.Error(text, hint=hint, id="dss.E001") for text, hint in _shared_keys(caches)]
+    found = _problems(caches)
+    return errors + [checks.Warning(text, hint=hint, id=code) for code, text, hint in found]
+
+
+def refuse_shared_keys() -> None:
+    """Raise the error dss.E001, because WSGI and ASGI servers do not run the system checks."""
+    if len(settings.CACHES) > 1:
+        for text, hint in _shared_keys(_dss_caches()):
+            raise ImproperlyConfigured(f"CACHES: {text} {hint} (dss.E001)")
+
+
+def _dss_caches() -> dict[str, dict[str, Any]]:
+    return {alias: cache for alias, cache in settings.CACHES.items() if _is_dss(cache)}
 
 
 def _is_dss(cache: dict[str, Any]) -> bool:
@@ -31,15 +46,29 @@ def _is_dss(cache: dict[str, Any]) -> bool:
         return False
 
 
-def _problems(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str]]:
+def _shared_keys(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str]]:
+    """Yield a problem and a hint for each pair of aliases that share their keys by default."""
     # Two different locations can name the same cluster, so they do not separate keys.
-    for first, second in combinations(caches, 2):
-        if caches[first].get("KEY_PREFIX", "") == caches[second].get("KEY_PREFIX", ""):
+    unprefixed = [alias for alias, cache in caches.items() if cache.get("KEY_PREFIX", "") == ""]
+    # A new prefix hides the stored values, so the hint must not name the cache of sessions.
+    unprefixed.sort(key=lambda alias: alias != settings.SESSION_CACHE_ALIAS)
+    for first, second in combinations(unprefixed, 2):
+        if "KEY_PREFIX" not in caches[first] or "KEY_PREFIX" not in caches[second]:
+            yield (
+                f"The caches {first!r} and {second!r} have no KEY_PREFIX. {_SHARED}",
+                f'Add "KEY_PREFIX": "{second}" to {second!r}, which then starts empty. If they '
+                'are meant to share keys, or use different clusters, add "KEY_PREFIX": "" to both.',
+            )
+
+
+def _problems(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str]]:
+    prefixes = {alias: one["KEY_PREFIX"] for alias, one in caches.items() if "KEY_PREFIX" in one}
+    for first, second in combinations(prefixes, 2):
+        if prefixes[first] == prefixes[second]:
             yield (
                 "dss.W001",
-                f"The caches {first!r} and {second!r} have the same KEY_PREFIX. In one DSS cluster "
-                "they share their keys, and clear() on either deletes both.",
-                "Give each cache its own KEY_PREFIX.",
+                f"The caches {first!r} and {second!r} have the same KEY_PREFIX. {_SHARED}",
+                "Unless that is intended, give each cache its own KEY_PREFIX.",
             )
     for alias, cache in caches.items():
         yield from _cache_problems(alias, cache)
@@ -59,14 +88,6 @@ def _problems(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str
             'The cache of sessions has the option "wait", so visitors are logged out when a cache '
             "node fails.",
             'Set SESSION_ENGINE = "dss.django".',
-        )
-    djangos_engines = cache_sessions.__name__, cached_db.__name__
-    if settings.SESSION_ENGINE in djangos_engines and ignores_exceptions(options):
-        yield (
-            "dss.W006",
-            "The cache of sessions ignores exceptions, so a logout during an outage leaves the "
-            "session valid in the cache, as with django-redis.",
-            'Use a cache without IGNORE_EXCEPTIONS, or set SESSION_ENGINE = "dss.django".',
         )
     if settings.SESSION_ENGINE == "dss.django" and alias not in caches:
         yield (

@@ -205,7 +205,7 @@ class _LockPair:
         while self._dss.acquire(blocking=blocking, blocking_timeout=left_s()):
             # The DSS lock can time out during the wait for the Redis lock. Both are then retried.
             with suppress(LockNotOwnedError), ExitStack() as undo:
-                undo.callback(self._dss.release)
+                undo.callback(self._dss.undo_acquire)
                 if not self._redis.acquire(
                     blocking=blocking, blocking_timeout=left_s(), token=token
                 ):

@@ -32,13 +32,9 @@ def remember_lock(key: str) -> None:
     _lock_keys.add(key)
 
 
-def warn_if_lock(key: str) -> None:
-    """Warn about a cache call for a lock's key, which on Redis inspects or releases the lock."""
-    if key in _lock_keys:
-        warn_once(
-            "uses the name of a lock as a cache key. Unlike in Redis, cache methods neither see "
-            "nor release a DSS lock: use its methods locked() and release()"
-        )
+def is_lock_key(key: str) -> bool:
+    """Return True if this process has recently used the key for a lock."""
+    return key in _lock_keys
 
 
 def missing_attribute(owner: object, name: str, of_redis: frozenset[str]) -> Any:

@@ -7,18 +7,28 @@ therefore wraps the methods of the connection object that can end a transaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from functools import wraps
 from typing import Any, Final, NamedTuple
 
 from django.db import connections
 
 _PENDING: Final = "_dss_deferred"
-"""The attribute of a connection that holds its deferred work, by key."""
+"""The attribute of a connection that holds the participants in its transaction, by key."""
 
 
-class _Deferred(NamedTuple):
-    callback: Callable[[], None]
+class Participant:
+    """Takes part in the end of a thread's transactions."""
+
+    def before_commit(self) -> None:
+        """Raise to roll a transaction back instead of committing it."""
+
+    def after_end(self) -> None:
+        """Finish, now that all the transactions have committed, rolled back or closed."""
+
+
+class _Entry(NamedTuple):
+    participant: Participant
     waits_for: list[Any]
     """The connections whose transactions are still open."""
 
@@ -41,24 +51,41 @@ def _in_transaction(connection: Any) -> bool:
     return bool(getattr(driver, "in_transaction", True))
 
 
-def defer(key: Hashable, callback: Callable[[], None], waits_for: list[Any]) -> None:
-    """Call `callback` once all these connections have committed, rolled back or closed."""
-    deferred = _Deferred(callback, waits_for)
+def join(key: Hashable, participant: Participant, waits_for: list[Any]) -> None:
+    """Add a participant to the open transactions of these connections."""
+    entry = _Entry(participant, waits_for)
     for connection in waits_for:
         if not hasattr(connection, _PENDING):
             setattr(connection, _PENDING, {})
             for name in ("commit", "rollback", "close", "set_autocommit"):
                 _watch(connection, name)
-        getattr(connection, _PENDING)[key] = deferred
+        getattr(connection, _PENDING)[key] = entry
 
 
-def cancel(key: Hashable) -> Any:
-    """Remove and return the callback that this thread has deferred under `key`, or return None."""
-    callback = None
+def find(key: Hashable) -> Any:
+    """Return the participant that has joined this thread's transactions under `key`, or None."""
     for connection in connections.all(initialized_only=True):
-        if deferred := getattr(connection, _PENDING, {}).pop(key, None):
-            callback = deferred.callback
-    return callback
+        if entry := getattr(connection, _PENDING, {}).get(key):
+            return entry.participant
+    return None
+
+
+def leave(key: Hashable) -> Any:
+    """Remove and return the participant that `find` returns."""
+    participant = find(key)
+    for connection in connections.all(initialized_only=True):
+        getattr(connection, _PENDING, {}).pop(key, None)
+    return participant
+
+
+def _prepare_commit(connection: Any) -> None:
+    try:
+        for entry in getattr(connection, _PENDING).values():
+            entry.participant.before_commit()
+    except Exception:
+        # `atomic` rolls back only after a database error, and would otherwise commit implicitly.
+        connection.rollback()
+        raise
 
 
 def _watch(connection: Any, name: str) -> None:
@@ -66,15 +93,17 @@ def _watch(connection: Any, name: str) -> None:
 
     @wraps(method)
     def call(*args: Any, **kwargs: Any) -> None:
+        if name == "commit" and not connection.in_atomic_block:  # Django refuses it in a block.
+            _prepare_commit(connection)
         has_ended = False
         try:
             method(*args, **kwargs)
             has_ended = name in ("commit", "rollback")
         finally:
             while pending and (has_ended or not _in_transaction(connection)):
-                _, deferred = pending.popitem()
-                deferred.waits_for.remove(connection)
-                if not deferred.waits_for:
-                    deferred.callback()
+                _, entry = pending.popitem()
+                entry.waits_for.remove(connection)
+                if not entry.waits_for:
+                    entry.participant.after_end()
 
     setattr(connection, name, call)

@@ -1,5 +1,7 @@
 """`cache.lock` inside transactions on PostgreSQL and SQLite."""
 
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -10,11 +12,12 @@ from django import test
 from django.core.handlers.base import BaseHandler
 from django.db import Error, connections, transaction
 from psycopg.conninfo import conninfo_to_dict
+from redis.exceptions import LockError, LockNotOwnedError
 
+from dss.client import Invalid
 from dss.django import DssCache
 from helpers.in_process.django_caches import close_clients
 from helpers.processes.sql_servers import postgres_server
-from helpers.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Accessing the database during")]
 atomic = partial(transaction.atomic, "postgres")
@@ -37,7 +40,7 @@ def databases(tmp_path_factory):
 
 @pytest.fixture
 def cache(cluster, databases):
-    params = {"KEY_PREFIX": uuid4().hex, "OPTIONS": {"dss_lock_until_commit": True}}
+    params = {"KEY_PREFIX": uuid4().hex}
     yield DssCache(cluster.endpoints(), params)
     connections.close_all()
     close_clients()
@@ -56,17 +59,13 @@ def use_lock(cache, **options):
     return lock.locked()
 
 
-def test_without_the_option__a_release_in_a_transaction_warns_once(cache, cluster, caplog):
-    default = DssCache(cluster.endpoints(), {"KEY_PREFIX": cache.key_prefix})
-    with default.lock("stock"), atomic():
-        pass
+def test_opting_out__releases_the_lock_inside_the_transaction(cache, cluster):
+    params = {"KEY_PREFIX": cache.key_prefix, "OPTIONS": {"dss_lock_until_commit": False}}
+    early = DssCache(cluster.endpoints(), params)
     with atomic():
-        assert not use_lock(default, dss_until_commit=False)
-        assert not caplog.messages
-        assert not any(use_lock(default) for _ in range(3))
-    [message] = caplog.messages
-    assert message.startswith(__file__)
-    assert "transaction on the database 'postgres'" in message
+        assert not use_lock(cache, dss_until_commit=False)
+        assert not use_lock(early)
+        assert use_lock(early, dss_until_commit=True)
 
 
 def test_atomic_requests__lose_no_update(cache):
@@ -143,11 +142,86 @@ def test_same_transaction__can_acquire_again_and_hold_the_lock_beyond_the_commit
     assert not lock.locked()
 
 
-def test_timeout__still_ends_the_hold_and_the_commit_only_logs_it(cache, caplog):
+def test_transaction_outlasts_the_timeout__keeps_a_lock_that_nobody_waits_for(cache):
     with atomic():
-        use_lock(cache, timeout=2)
-        wait_until("the lock times out", lambda: not cache.lock("stock").locked(), 60)
-    assert "timed out or was lost before its transaction ended" in caplog.text
+        use_lock(cache, timeout=1)
+        time.sleep(2.5)
+        assert cache.lock("stock").locked()
+    assert not cache.lock("stock").locked()
+
+
+@pytest.mark.parametrize("alias", ["postgres", "sqlite"])
+@pytest.mark.parametrize("acquires_again", [False, True])
+def test_waiter_gets_the_lock_after_the_timeout__the_commit_fails(cache, alias, acquires_again):
+    sql("UPDATE stock SET n = 0", alias)
+    hooks = []
+
+    def write():
+        sql("UPDATE stock SET n = 1", alias)
+        transaction.on_commit(lambda: hooks.append("ran"), alias)
+        use_lock(cache, timeout=1)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(use_lock, cache).result()
+        if acquires_again:
+            use_lock(cache)
+
+    with pytest.raises(LockNotOwnedError, match="was rolled back"):
+        transaction.atomic(alias)(write)()
+    with transaction.atomic(alias):
+        assert sql("SELECT n FROM stock", alias) == 0
+    assert (hooks, cache.lock("stock").locked()) == ([], False)
+
+
+def test_transactions_take_locks_in_opposite_orders__one_fails_and_the_other_commits(cache):
+    barrier = threading.Barrier(2, timeout=60)
+
+    def transfer(names):
+        try:
+            with atomic():
+                with cache.lock("unrelated" + names):
+                    pass
+                with cache.lock(names[0]):
+                    barrier.wait()
+                with cache.lock(names[1], blocking_timeout=30):
+                    return "committed"
+        except LockError as error:
+            return str(error).split()[0]
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(2) as pool:
+        assert sorted(pool.map(transfer, ["ab", "ba"])) == ["Deadlock", "committed"]
+    assert not any(cache.lock(name).locked() for name in "ab")
+
+
+def test_lock_that_the_transaction_has_not_released__is_busy_until_its_timeout(cache):
+    with atomic():
+        assert cache.lock("stock", timeout=3).acquire()
+        assert not cache.lock("stock").acquire(blocking_timeout=0.1)
+        with cache.lock("stock") as lock:
+            assert lock.owned()
+    assert not lock.locked()
+
+
+def test_transaction_with_many_locks__holds_and_releases_them_all(cache):
+    locks = [cache.lock(f"item/{number}", timeout=600) for number in range(1_200)]
+    with atomic():
+        for lock in locks:
+            with lock:
+                pass
+        assert all(lock.locked() for lock in locks[::100])
+    assert not any(lock.locked() for lock in locks[::100])
+
+
+def test_cache_call_for_a_held_lock__is_refused_if_it_would_see_the_lock_on_redis(cache, cluster):
+    params = {"KEY_PREFIX": cache.key_prefix, "OPTIONS": {"IGNORE_EXCEPTIONS": True}}
+    like_redis = DssCache(cluster.endpoints(), params)
+    with like_redis.lock("import"):
+        for method in (like_redis.has_key, like_redis.delete, like_redis.get, like_redis.ttl):
+            with pytest.raises(Invalid, match="name of a held lock"):
+                method("import")
+        assert cache.get("import") is None
+    assert not like_redis.has_key("import")
 
 
 def test_transaction_of_a_django_test_case__holds_no_lock(cache):
@@ -155,5 +229,8 @@ def test_transaction_of_a_django_test_case__holds_no_lock(cache):
     atomics = case._enter_atomics()
     try:
         assert not use_lock(cache)
+        with transaction.atomic("sqlite"):
+            use_lock(cache)
+        assert not cache.lock("stock").locked()
     finally:
         case._rollback_atomics(atomics)

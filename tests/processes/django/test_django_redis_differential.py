@@ -200,10 +200,10 @@ def session_outcomes(cache, location, ignore, engine="django.contrib.sessions.ba
 
 
 @pytest.mark.parametrize("ignore", [False, True])
-def test_outage__djangos_sessions_match_and_the_dss_engine_fails_the_logout(unreachable, ignore):
+def test_outage__djangos_sessions_load_alike_and_every_engine_fails_the_logout(unreachable, ignore):
     ours = "dss.django.DssCache", unreachable[0], ignore
     theirs = "django_redis.cache.RedisCache", unreachable[1], ignore
-    assert session_outcomes(*ours) == session_outcomes(*theirs)
+    assert session_outcomes(*ours) == [session_outcomes(*theirs)[0], redis.ConnectionError]
     assert session_outcomes(*ours, "dss.django") == [redis.ConnectionError] * 2
 
 

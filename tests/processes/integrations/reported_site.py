@@ -57,7 +57,8 @@ class MemoryHandler(logging.Handler):
 def cache_settings(failure, **options):
     options |= {"token": TARGETS[failure]["token"], "wait": 0.5}
     location = TARGETS[failure]["endpoints"]
-    return {"BACKEND": "dss.django.DssCache", "LOCATION": location, "OPTIONS": options}
+    backend = {"BACKEND": "dss.django.DssCache", "KEY_PREFIX": ""}
+    return backend | {"LOCATION": location, "OPTIONS": options}
 
 
 def task_settings(failure, **options):

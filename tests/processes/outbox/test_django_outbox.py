@@ -92,10 +92,13 @@ with pytest.raises(exceptions.TaskResultDoesNotExist):
 
 
 @pytest.mark.parametrize("backend", ["sqlite"])
-def test_expired_result__does_not_exist_and_sqlite_gets_a_warning(execute):
+def test_expired_result__does_not_exist_and_sqlite_needs_immediate_transactions(execute):
     execute("""
 from django.core import checks
-assert [warning.id for warning in checks.run_checks()] == ["dss_outbox.W001"]
+from django.conf import settings
+assert [(each.id, each.is_serious()) for each in checks.run_checks()] == [("dss_outbox.E001", True)]
+settings.DATABASES["default"]["OPTIONS"]["transaction_mode"] = "IMMEDIATE"
+assert checks.run_checks() == []
 backend = tasks.default_task_backend
 backend.options["result_ttl"] = backend.result_ttl_s = 1
 results = [double.enqueue(1), double.enqueue(None)]

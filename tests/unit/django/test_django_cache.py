@@ -24,6 +24,7 @@ from helpers.processes.free_ports import free_port
 pytest.importorskip("django", reason="the extra `django` is not installed")
 
 from django.conf import settings
+from django.core.cache import caches as aliases_in_use
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from django.utils.crypto import salted_hmac
@@ -35,6 +36,7 @@ from dss.client.cache import cache as caches
 from dss.client.cache import requests
 from dss.django import DssCache, SessionStore, sessions, signing
 from dss.django import cache as dss_django
+from dss.django.checks import check_caches
 
 if not settings.configured:
     settings.configure(SECRET_KEY="first")
@@ -493,10 +495,49 @@ def system_check(folder, **values):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True).stderr
 
 
+DSS = {"BACKEND": "dss.django.DssCache"}
+
+
+@pytest.mark.parametrize(
+    "default", [{}, {"KEY_PREFIX": ""}, {"VERSION": 2}, {"LOCATION": "http://127.0.0.1:1"}]
+)
+def test_aliases_without_a_prefix__are_refused_and_the_advice_spares_the_sessions(default):
+    aliases = {"default": DSS | default, "logins": DSS}
+    with override_settings(CACHES=aliases, SESSION_CACHE_ALIAS="logins"):
+        assert [each.id for each in check_caches() if each.is_serious()] == ["dss.E001"]
+        for alias in aliases:
+            with pytest.raises(ImproperlyConfigured, match="\"default\" to 'default'"):
+                aliases_in_use[alias]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [({}, {"KEY_PREFIX": "a"}), ({"KEY_PREFIX": ""}, {"KEY_PREFIX": ""})]
+)
+def test_aliases_with_separate_or_explicit_prefixes__are_accepted(first, second):
+    with override_settings(CACHES={"default": DSS | first, "other": DSS | second}):
+        assert not any(each.is_serious() for each in check_caches())
+        assert [each.key_prefix for each in aliases_in_use.all()] == ["", *second.values()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["wsgi", "asgi"])
+def test_aliases_without_a_prefix__keep_a_server_from_starting(server):
+    aliases = {"default": DSS, "other": DSS}
+    program = f"""
+from django.conf import settings
+from django.core.{server} import get_{server}_application
+settings.configure(INSTALLED_APPS=["dss.django"], CACHES={aliases})
+get_{server}_application()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert done.returncode == 1
+    assert "dss.E001" in done.stderr
+
+
 @pytest.mark.slow
 @pytest.mark.smoke
 def test_system_checks__report_shared_keys_and_ignored_options(tmp_path: Path) -> None:
-    dss = {"BACKEND": "dss.django.DssCache"}
+    dss = {"BACKEND": "dss.django.DssCache", "KEY_PREFIX": ""}
     aliases = {
         "default": dss,
         "sessions": {**dss, "VERSION": 2, "LOCATION": "redis://:secret@cache/1"},

@@ -90,10 +90,12 @@ def test_missing_serializer__is_refused_because_it_might_encrypt(name):
         backend(**{name: "absent.Encrypter"})
 
 
-def test_sessions_in_a_cache_that_ignores_exceptions__get_a_warning_about_logouts():
-    engine = "django.contrib.sessions.backends.cached_db"
-    with project({"CLIENT_CLASS": ""}, SESSION_ENGINE=engine, DJANGO_REDIS_IGNORE_EXCEPTIONS=True):
-        assert [each.id for each in check_caches()] == ["dss.W006"]
+@pytest.mark.parametrize("engine", ["cache", "cached_db"])
+def test_outage_that_is_ignored__still_fails_the_deletion_of_a_session(engine):
+    cache = backend(IGNORE_EXCEPTIONS=True, wait=0.01)
+    assert cache.delete("page") is None
+    with pytest.raises(Unavailable):
+        cache.delete(f"django.contrib.sessions.{engine}{'a' * 32}")
 
 
 def test_global_ignore_exceptions__does_not_change_a_cache_without_redis_options():
@@ -134,14 +136,6 @@ def test_redis_attributes__are_not_listed_and_an_application_may_define_them(cap
     }  # fmt: skip
     assert "client" not in dir(DssCache)  # A mock of the class would otherwise accept it.
     assert "accesses Redis" not in caplog.text
-
-
-def test_cache_call_for_the_key_of_a_lock__is_logged(caplog):
-    cache = backend(IGNORE_EXCEPTIONS=True, wait=0.01)
-    cache.lock("import")
-    cache.delete("export")
-    cache.delete("import")
-    assert caplog.text.count("uses the name of a lock as a cache key") == 1
 
 
 def test_get_redis_connection__is_logged_with_its_caller(caplog):

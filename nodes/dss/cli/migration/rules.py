@@ -83,8 +83,8 @@ PRIORITIES: Final = Rule(
 )  # fmt: skip
 LOCKS: Final = Rule(
     REVIEW, "cache.lock",
-    "It works, but ends with its process, and has_key and delete do not see it. If it is released "
-    "in a transaction, set dss_lock_until_commit. It does not exclude a Redis lock, so switch a "
+    "It works, but ends with its process, and has_key and delete do not see it. In a transaction, "
+    "it is held until the commit. It does not exclude a Redis lock, so switch a "
     "running system through MirroredCache.",
 )  # fmt: skip
 REDIS_TEST: Final = Rule(

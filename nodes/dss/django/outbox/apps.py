@@ -7,22 +7,25 @@ from typing import Any, Final
 from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks
+from django.db import router
 
 _LOCKING_MODES: Final = ("IMMEDIATE", "EXCLUSIVE")
 
 
 def check_sqlite(**_: Any) -> list[Any]:
-    """Warn about SQLite transactions that fail at once if the relay writes at the same time."""
+    """Refuse SQLite transactions that fail at once if the relay writes at the same time."""
     return [
-        checks.Warning(
+        checks.Error(
             f"A transaction of the database {alias!r} can fail with 'database is locked' while a "
             "worker relays the outbox.",
-            hint='Add "transaction_mode": "IMMEDIATE" to its OPTIONS, which needs Django 5.1.',
-            id="dss_outbox.W001",
+            hint='Add "transaction_mode": "IMMEDIATE" to its OPTIONS, which needs Django 5.1. '
+            "If no outbox uses this database, add the check to SILENCED_SYSTEM_CHECKS.",
+            id="dss_outbox.E001",
         )
         for alias, database in settings.DATABASES.items()
         if "sqlite" in database.get("ENGINE", "")
         and str(database.get("OPTIONS", {}).get("transaction_mode")).upper() not in _LOCKING_MODES
+        and router.allow_migrate(alias, OutboxConfig.label, model_name="outboxrow")
     ]
 
 
