@@ -18,7 +18,7 @@ from dss.client.signatures import signature_of
 
 def cached(function):
     async def get_or_load(key, load, *, type, tags):
-        return type
+        return type.type
     return Cached(function, CacheSpec.of("key", (), ()), get_or_load, str)
 
 def sent(function, *args):
