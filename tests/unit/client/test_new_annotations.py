@@ -17,7 +17,7 @@ from dss.client.worker.tasks import RetryPolicy, TaskBase
 
 def cached(function):
     async def get_or_load(key, load, *, type, tags):
-        return type
+        return type.type
     return Cached(function, CacheSpec.of("key", (), ()), get_or_load, str)
 
 def sent(function, *args):
