@@ -60,13 +60,18 @@ def of_loop(loop: asyncio.AbstractEventLoop) -> list[OpenClient]:
     return list(_by_loop.get(loop, ()))
 
 
-def application_loops() -> list[asyncio.AbstractEventLoop]:
-    """Return this process's running event loops on which an asyncio client is open."""
+def client_loops() -> list[asyncio.AbstractEventLoop]:
+    """Return this process's event loops, running or not, on which an asyncio client is open."""
     loops = [reference() for reference in _by_loop.keyrefs()]  # a copy, unlike `keys`
     return [
         loop
         for loop in loops
         if loop is not None
-        and loop.is_running()
+        and not loop.is_closed()
         and any(entry.pid == os.getpid() and not entry.is_blocking for entry in of_loop(loop))
     ]
+
+
+def application_loops() -> list[asyncio.AbstractEventLoop]:
+    """Return the `client_loops` that are running."""
+    return [loop for loop in client_loops() if loop.is_running()]

@@ -126,7 +126,7 @@ class Cluster:
         self._reset_queues()
         page = {"next": ""}
         while page["next"] is not None:
-            body = {"prefix": "", "after": page["next"]}
+            body = {"prefix": "", "after": page["next"], "keep_control_state": False}
             page = self._request(_CACHE, "POST", "/v1/cache:delete-prefix", body)
 
     @contextmanager

@@ -87,6 +87,7 @@ class Variant(NamedTuple):
 
     type: Any
     digest: str
+    """Empty if the key identifies the call. The value is then stored without a digest."""
     on_conflict: Callable[[], None]
     """Called when the key holds a result that was computed for different arguments."""
 
@@ -408,7 +409,7 @@ class Loads:
         Returns True if the lease has ended: the value was stored, or another write of the key came
         first. After False, the caller must release the lease.
         """
-        if options.variant is not None:
+        if options.variant is not None and options.variant.digest:
             content_type += _VARIANT + options.variant.digest
         args: dict[str, Any] = {
             "key": options.key, "value": data, "content_type": content_type, "claim": claim

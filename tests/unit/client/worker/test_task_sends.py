@@ -177,7 +177,7 @@ def test_unresolvable_annotation__send_says_what_to_do() -> None:
     @Worker().task("work")
     def work(value: Local) -> None: ...
 
-    with pytest.raises(Invalid, match=r"top level of the module.*Local"):
+    with pytest.raises(Invalid, match=r"Local.*top level of the module"):
         work.body((Local(),), {})
 
 
