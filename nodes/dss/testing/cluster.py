@@ -56,7 +56,6 @@ class Cluster:
     def __init__(self) -> None:
         self.endpoints = ""
         self._cleanup = ExitStack()
-        self._isolation: Isolation | None = None
         self._log = Path()
         self._process: subprocess.Popen[bytes]
         self._initial_queues: dict[str, dict[str, Any]] | None = None
@@ -79,8 +78,7 @@ class Cluster:
                 if endpoints := self._start_process(cleanup):
                     self.endpoints = endpoints
                     cleanup.callback(setattr, self, "endpoints", "")
-                    self._isolate()
-                    cleanup.callback(self._end_isolation)
+                    cleanup.callback(Isolation(endpoints, self._installation_id()).end)
                     self._cleanup = cleanup.pop_all()
                     return
                 failure = self._failure("did not start")
@@ -93,16 +91,6 @@ class Cluster:
         """
         self._initial_queues = None
         self._cleanup.close()
-
-    def _isolate(self) -> None:
-        """Make this the default cluster of the process, unless it is that already."""
-        if self._isolation is None and self.endpoints:
-            self._isolation = Isolation(self.endpoints, self._installation_id())
-
-    def _end_isolation(self) -> None:
-        isolation, self._isolation = self._isolation, None
-        if isolation is not None:
-            isolation.end()
 
     def _installation_id(self) -> str:
         """Return the cluster's id, which the lock node chooses soon after its first start."""

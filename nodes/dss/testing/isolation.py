@@ -64,7 +64,7 @@ class Isolation:
             self.end()
             raise
 
-    def has_consumers(self) -> bool:
+    def _has_consumers(self) -> bool:
         """Return True if a worker or consumer would receive real messages after a move back."""
         moved = self._moved
         return bool(running_workers) or any(nodes in moved for nodes in heartbeat.consumer_nodes())
@@ -77,7 +77,7 @@ class Isolation:
         """
         open_clients.isolations.remove(self)
         _set_variables(self._variables)
-        if self.has_consumers():
+        if self._has_consumers():
             return
         for nodes, previous in self._moved.items():
             _move(nodes, previous.endpoints, previous.installation)

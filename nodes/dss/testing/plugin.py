@@ -17,8 +17,6 @@ if TYPE_CHECKING:
 _AUTOUSE: Final = "dss_autouse"
 _clusters: Final[dict[pytest.Config, Cluster]] = {}
 """The running clusters. `Config.stash` would break every project that still uses pytest 6."""
-_isolated_to_the_end: Final[set[pytest.Config]] = set()
-"""The test runs in which a fixture with a wider scope may use the cluster between tests."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -44,18 +42,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Choose the default cluster before any fixture of the test runs, whatever their order."""
-    config = item.config
-    if not {"dss_cluster", "dss_session_cluster"}.isdisjoint(getattr(item, "fixturenames", ())):
-        _cluster_of(config)
-    elif config in _clusters and not (config in _isolated_to_the_end or config.getini(_AUTOUSE)):
-        isolation = _clusters[config]._isolation
-        if isolation is not None and not isolation.has_consumers():
-            _clusters[config]._end_isolation()
+    """Start the cluster before any other fixture of the test runs, whatever their order."""
+    if "dss_session_cluster" in getattr(item, "fixturenames", ()):
+        _cluster_of(item.config)
 
 
 def _cluster_of(config: pytest.Config) -> Cluster:
-    """Return this process's test cluster, and make it the default. Each xdist worker has one."""
+    """Return this process's cluster, and start it at the first call. Each xdist worker has one."""
     if config not in _clusters:
         from dss.testing.cluster import Cluster
 
@@ -63,7 +56,6 @@ def _cluster_of(config: pytest.Config) -> Cluster:
         cluster.start()
         _clusters[config] = cluster
         config.add_cleanup(lambda: _clusters.pop(config).stop())
-    _clusters[config]._isolate()
     return _clusters[config]
 
 
@@ -76,19 +68,16 @@ class _Autouse:
 
 
 @pytest.fixture(scope="session")
-def dss_session_cluster(pytestconfig: pytest.Config) -> Iterator[Cluster]:
-    """The DSS test cluster, for fixtures with a wider scope. All later tests use it too."""
-    _isolated_to_the_end.add(pytestconfig)
-    yield _cluster_of(pytestconfig)
-    _isolated_to_the_end.discard(pytestconfig)
+def dss_session_cluster(pytestconfig: pytest.Config) -> Cluster:
+    """The running DSS test cluster, for fixtures with a wider scope than one test."""
+    return _cluster_of(pytestconfig)
 
 
 @pytest.fixture
-def dss_cluster(pytestconfig: pytest.Config) -> Iterator[Cluster]:
-    """An empty DSS cluster, which all clients with default endpoints use during the test."""
-    cluster = _cluster_of(pytestconfig)
-    with cluster._for_test():
-        yield cluster
+def dss_cluster(dss_session_cluster: Cluster) -> Iterator[Cluster]:
+    """An empty DSS cluster, which all clients with default endpoints use."""
+    with dss_session_cluster._for_test():
+        yield dss_session_cluster
 
 
 @pytest.fixture

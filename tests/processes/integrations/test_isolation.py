@@ -8,6 +8,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
@@ -25,8 +26,8 @@ pytestmark = pytest.mark.slow
 def real_cluster():
     """The cluster that DSS_ENDPOINTS names outside of a test, as a developer's own would be."""
     cluster = Cluster()
-    cluster.start()
-    cluster._end_isolation()
+    with mock.patch("dss.testing.cluster.Isolation"):
+        cluster.start()
     cluster.reset()
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSS_ENDPOINTS", cluster.endpoints)
@@ -232,25 +233,22 @@ def check_inside(client):
     assert len([key for key in client.cache.keys() if "-inside" in key]) == 5
     assert shop.hits.get("limits-inside") == 1
 
-def test_inside(seeded, cleaned_up, dss_client):
-    check_inside(dss_client)
-
 def test_outside():
     assert os.environ["DSS_ENDPOINTS"] == ENDPOINTS
-    shop.use_all("outside")
+    shop.client.cache.set("sdk-outside", 1)
+
+def test_inside(seeded, cleaned_up, dss_client):
+    check_inside(dss_client)
 
 def test_inside_again(request):
     check_inside(request.getfixturevalue("dss_client"))
 
-def test_wider_fixture(dss_session_cluster):
-    shop.use_all("inside")
-
-def test_after_a_wider_fixture():
+def test_later_without_a_fixture():
     shop.use_all("inside")
 """
 
 
-def test_pytest__only_the_tests_without_a_fixture_reach_the_real_cluster(real, tmp_path):
+def test_pytest__no_test_reaches_the_real_cluster_once_a_fixture_was_used(real, tmp_path):
     (tmp_path / "shop.py").write_text(APPLICATION)
     (tmp_path / "test_shop.py").write_text(TESTS)
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
@@ -259,11 +257,11 @@ def test_pytest__only_the_tests_without_a_fixture_reach_the_real_cluster(real, t
         command, cwd=tmp_path, env=env | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True, text=True, timeout=600, check=False,
     )  # fmt: skip
-    assert "5 passed" in result.stdout, result.stdout
+    assert "4 passed" in result.stdout, result.stdout
     keys = list(real.cache.keys())
     counts = [sum(f"-{tag}" in key for key in keys) for tag in ("import", "inside", "outside")]
-    assert counts == [4, 0, 5], keys
+    assert counts == [4, 0, 1], keys
     hits = DssStorage("dss://")
-    assert [hits.get(f"limits-{tag}") for tag in ("import", "inside", "outside")] == [1, 0, 1]
+    assert [hits.get(f"limits-{tag}") for tag in ("import", "inside", "outside")] == [1, 0, 0]
     for queue in ("celery/celery", "default"):
-        assert real.queue(queue).stats()["sent"] == 2
+        assert real.queue(queue).stats()["sent"] == 1

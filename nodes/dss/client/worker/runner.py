@@ -46,11 +46,8 @@ from dss.client.worker.attempts import (
     track_executor_calls,
 )
 from dss.client.worker.capacity import Capacity
-<<<<<<< ours
-from dss.client.worker.django_connections import django_has_databases, fresh_connections
-=======
 from dss.client.worker.declared_settings import refuse_dead_letters
->>>>>>> theirs
+from dss.client.worker.django_connections import django_has_databases, fresh_connections
 from dss.client.worker.errors import Reject, is_rejection, is_retry_request, retry_delay_s
 from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, grace_over_reason
 from dss.client.worker.hooks import Hooks, TaskCall
