@@ -25,6 +25,7 @@ Messages:
 * `bindings.py`: exchanges, for which the publisher routes each message itself.
 * `binding_records.py`: keeps a copy of the durable bindings on the queue nodes.
 * `keys.py`: passes a task's key on to the later steps of its workflow.
+* `dedup_ids.py`: keeps the tasks of a workflow that share a `dedup_id` apart.
 * `full_queues.py`: fails a send at once if its queue is full and it must not be retried.
 * `queue_lengths.py`: supports the `llen` call of health checks that were written for Redis.
 

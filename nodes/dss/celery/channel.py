@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import kombu
@@ -18,7 +17,7 @@ from amqp.protocol import queue_declare_ok_t
 from celery._state import _get_active_apps
 from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE, worker_direct
 from celery.worker import state as worker_state
-from kombu.common import oid_from
+from kombu.common import Broadcast, oid_from
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.transport import base
 
@@ -39,7 +38,6 @@ from dss.celery.revocations import decode_command, revoked_by
 from dss.celery.settings import OUTAGE
 from dss.client.clock import clock_s
 from dss.client.queues.snooze import Snooze
-from dss.client.queues.task_logs import TaskLabel, log_task
 
 if TYPE_CHECKING:
     from dss.celery.transport import Connection
@@ -56,11 +54,9 @@ _RPC_QUEUE: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f
 
 T = TypeVar("T")
 
-_log = logging.getLogger("dss.client")
-
 
 def _is_broadcast(exchange: str) -> bool:
-    """Return True if this process's Celery applications bind only temporary queues to an exchange.
+    """Return True if this process's Celery applications use an exchange only for broadcasts.
 
     Celery does not declare a `Broadcast` when it sends, so the channel knows only its name.
     """
@@ -71,7 +67,10 @@ def _is_broadcast(exchange: str) -> bool:
         for queue in list(app.amqp.queues.values())
         if queue.exchange is not None and queue.exchange.name == exchange
     ]
-    return bool(queues) and all(queue.auto_delete for queue in queues)
+    return bool(queues) and all(
+        isinstance(queue, Broadcast) or (queue.auto_delete and queue.exchange.type == "fanout")
+        for queue in queues
+    )
 
 
 def _direct_queue(exchange: str, routing_key: str) -> str | None:
@@ -295,7 +294,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         if outgoing.headers is not None:
             outgoing.headers.update(final_results.result_headers(message, connection._cluster))
         # A reply to a caller that has gone must not create a queue that nobody deletes.
-        expendable = message.is_transient and message.task_id is None
+        expendable = message.is_transient and not message.is_task
         if queue := _direct_queue(exchange, routing_key):
             exchange, routing_key = "", queue
         if not exchange:
@@ -310,10 +309,10 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 publish = partial(outbox.publish_event, exchange, routing_key, outgoing)
                 connection.loop.call_soon_threadsafe(publish)
         elif not exchange.endswith(".pidbox"):
-            is_task = message.task_id is not None
+            is_task = message.is_task
             routed = partial(outbox.publish, exchange, routing_key, outgoing, is_task=is_task)
             if not self._run_waiting(routed) and is_task and not _is_broadcast(exchange):
-                self._on_unroutable_task(message, exchange, routing_key)
+                self._refuse_unroutable_task(exchange, routing_key)
         elif "ticket" in message.headers:
             self._run(outbox.publish_reply, exchange, routing_key, outgoing)
         else:
@@ -326,13 +325,13 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         if outgoing.unique is not None:
             final_results.revoke_if_merged(self, message, outgoing.unique)
 
-    def _on_unroutable_task(self, task: Envelope, exchange: str, routing_key: str) -> None:
-        """Raise if the task's queue may have lost its binding. Otherwise drop it, as AMQP does."""
-        reason = f"exchange {exchange!r} has no binding for the routing key {routing_key!r}"
-        if problem := self._run_waiting(self._connection.outbox.lost_bindings, exchange):
-            raise OperationalError(f"the task was not sent, because {reason}: {problem}")
-        label = TaskLabel(str(task.headers["task"]), task.task_id, "")
-        log_task(_log, logging.WARNING, label, "%s: a task was dropped, because %s", reason)
+    def _refuse_unroutable_task(self, exchange: str, routing_key: str) -> NoReturn:
+        """Raise for a task that has reached no queue. AMQP would drop it, and report success."""
+        reason = f"exchange {exchange!r} has no queue for the routing key {routing_key!r}"
+        advice = self._run_waiting(self._connection.outbox.lost_bindings, exchange) or (
+            "correct the task's route, or bind its queue by starting a worker for it"
+        )
+        raise OperationalError(f"the task was not sent, because {reason}: {advice}")
 
     def _run_command(self, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
         """Run a step of a control command, which kombu would retry forever during an outage."""

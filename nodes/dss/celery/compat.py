@@ -69,6 +69,7 @@ BACKPORTED: Final = (
 """What backports.py also replaces before Celery 5.7."""
 USED: Final = (
     Internal("celery._state", "_get_active_apps", "broadcasts and merged tasks"),
+    Internal("celery.canvas:group", "apply_async", "the dedup_id of a group"),
     Internal("celery:Celery", "_tasks", "results of merged and cancelled tasks"),
     Internal("celery.backends.rpc:RPCBackend", "_to_result", "results of merged tasks"),
     Internal("celery.result:AsyncResult", "_get_task_meta _maybe_set_cache", "waiting for results"),

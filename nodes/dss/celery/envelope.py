@@ -16,8 +16,11 @@ import kombu
 import msgspec
 from kombu.utils import json
 
+from dss.base.errors import Invalid
 from dss.base.heartbeats import SNOOZED_HEADER
 from dss.base.limits import DELAY_MS_MAX, HEADER_CHARS_MAX, MESSAGE_PRIORITY_MAX
+from dss.celery import dedup_ids
+from dss.celery.dedup_ids import DEDUP_HEADER
 from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text, warn_not_unique
 
 KEY_HEADER: Final = "dss_key"
@@ -27,7 +30,7 @@ INHERITED_KEY: Final = "dss_inherited_key"
 SNOOZED: Final = "dss_snoozed"
 """The send option of a task that is sent again, because it snoozed after its acknowledgement."""
 _SEND_ID: Final = "dss_send_id"
-"""The property that holds the generated deduplication id of a message without a `dedup_id`."""
+"""The property that holds the deduplication id that the queues get."""
 _DELAYED: Final = "dss_delayed"
 """The property that marks a task whose queue delays it for the whole time until its ETA."""
 _DELAY_S_MAX: Final = DELAY_MS_MAX / 1_000 - 3_600
@@ -53,6 +56,14 @@ class Envelope(NamedTuple):
         """The id of the Celery task, or None if the message is not a task."""
         task_id = self.headers.get("id") if "task" in self.headers else None
         return task_id if isinstance(task_id, str) else None
+
+    @property
+    def is_task(self) -> bool:
+        """True for a task in either of Celery's protocols."""
+        if self.task_id is not None:
+            return True
+        # Protocol 1 has no headers. Events and results lack `reply_to`, and are not decoded.
+        return "reply_to" in self.properties and _task_fields(self) is not None
 
     @property
     def is_transient(self) -> bool:
@@ -92,11 +103,15 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
     """Encode a message, and derive its delay, TTL, priority, key and ids."""
     # kombu passes the same properties when it retries a publish, so the retry keeps its id. The id
     # is not sent along, or a consumer that republishes the message would have it dropped.
-    dedup_id = envelope.properties.get("dedup_id")
-    is_shared = dedup_id is not None
+    chosen_id = envelope.properties.get("dedup_id")
+    is_shared = chosen_id is not None
     may_be_resent = is_shared or _SEND_ID in envelope.properties
-    if dedup_id is None:
-        dedup_id = envelope.properties.setdefault(_SEND_ID, uuid4().hex)
+    if _SEND_ID not in envelope.properties:
+        send_id = _scoped_id(envelope, chosen_id) if is_shared else uuid4().hex
+        envelope.properties[_SEND_ID] = send_id
+    dedup_id = envelope.properties[_SEND_ID]
+    if isinstance(chosen_id, str) and dedup_id != chosen_id:
+        envelope = envelope._replace(headers={**envelope.headers, DEDUP_HEADER: chosen_id})
     # Celery passes unknown options on as properties. RabbitMQ ignores those, so applications may
     # pass objects that have no JSON form.
     properties = {
@@ -137,20 +152,37 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
     )  # fmt: skip
 
 
-def _independent_task(envelope: Envelope) -> str | None:
-    """Return the name of a task that may be merged, or None for any other message."""
+def _scoped_id(envelope: Envelope, dedup_id: Any) -> Any:
+    """Return the id that the queues get. A kombu message that is no task keeps its plain id."""
+    name = envelope.headers.get("task")
+    if name is not None and name not in dedup_ids.MAP_TASKS:
+        return dedup_ids.scope(dedup_id, envelope.headers)
+    if (fields := _task_fields(envelope)) is not None:
+        return dedup_ids.scope(dedup_id, fields)
+    if name is not None:
+        raise Invalid(f"the sender cannot decode which task {name} calls: remove its dedup_id")
+    return dedup_id
+
+
+def _task_fields(envelope: Envelope) -> dict[str, Any] | None:
+    """Return the headers, keyword arguments and workflow of a task, if it can be decoded."""
     try:
         body = kombu.Message(accept={envelope.content_type}, **envelope._asdict()).decode()
     except Exception:  # A serializer can raise anything, as when only workers can decrypt.
         body = None
     match body:
-        case [_, _, dict(workflow)] if "task" in envelope.headers:
-            fields = {**envelope.headers, **workflow}
+        case [_, kwargs, dict(workflow)] if "task" in envelope.headers:
+            return {**envelope.headers, **workflow, "kwargs": kwargs}
         case {"task": _, "id": _, "args": _}:  # Celery's protocol 1
-            fields = body
-        case _:
-            warn_not_unique(f"the sender cannot decode a task from {envelope.content_type!r:.100}")
-            return None
+            return dict(body)
+    return None
+
+
+def _independent_task(envelope: Envelope) -> str | None:
+    """Return the name of a task that may be merged, or None for any other message."""
+    if (fields := _task_fields(envelope)) is None:
+        warn_not_unique(f"the sender cannot decode a task from {envelope.content_type!r:.100}")
+        return None
     # The last step of a chain has an empty list of further steps.
     if fields.get("chain") is not None or any(map(fields.get, _NEVER_MERGED)):
         return None

@@ -359,6 +359,8 @@ class Inbox:
             return (is_next and self._capacity(consumer) > 0) or awaits_slot()
 
         try:
+            if consumer.runs_tasks:
+                await self._revocations.read_summary()
             while True:
                 if keepalive_s is None:
                     await self._until(consumer, may_receive)
@@ -432,7 +434,7 @@ class Inbox:
         except DssError as error:
             subscription.spawn(self._large.postpone(subscription, message, error))
         except ValueError as error:
-            subscription.spawn(subscription.reject_foreign(message, "Celery", str(error)))
+            subscription.spawn(subscription.settle_undecodable(message, "Celery", str(error)))
         else:
             if consumer.runs_tasks:  # Celery's thread stores the task's failure.
                 return Delivery(consumer, subscription, message, reason=LOST_REASON)

@@ -187,8 +187,8 @@ class Outbox:
         """The exchanges that this connection has checked for lost bindings."""
         self._flusher: asyncio.Task[None] | None = None
 
-    async def send(self, name: str, message: Outgoing, *, create: bool) -> None:
-        """Send a message to one queue. If that is missing, `create` it or else drop the message."""
+    async def send(self, name: str, message: Outgoing, *, create: bool) -> bool:
+        """Send a message to one queue. If that is missing, `create` it or else return False."""
         ttl = _shortest(message.ttl, self._queues.declaration(name).message_ttl_s)
         message = message._replace(ttl=ttl)
 
@@ -200,7 +200,7 @@ class Outbox:
             if len(message.body) <= BODY_BYTES_MAX:
                 with suppress(TooLarge):  # The limit also covers the request's encoding.
                     await send(message.body)
-                    return
+                    return True
             if message.unique is not None:  # Nothing would delete a merged message's cached body.
                 warn_not_unique("they are too large for a queue")
                 message = message._replace(unique=None)
@@ -208,13 +208,16 @@ class Outbox:
         except NotFound:
             if create:
                 raise
+            return False
+        return True
 
     async def _send_once(self, name: str, message: Outgoing, body: bytes) -> str:
         queue, layouts = self._queues[name], self._layouts
         if message.inherited_key and await layouts.accepts_inherited_key(queue):
             message = message._replace(key=message.inherited_key)
         # A key takes precedence in choosing the partition, and each partition deduplicates alone.
-        if message.key and message.shares_dedup_id and await layouts.is_partitioned(queue):
+        may_be_split = message.key and message.shares_dedup_id
+        if may_be_split and await layouts.key_only_selects_partition(queue):
             message = message._replace(key=None)
         if message.unique is not None:
             message_id = await message.unique.send(queue, body, **message.options)
@@ -227,16 +230,16 @@ class Outbox:
     async def publish(
         self, exchange: str, routing_key: str, message: Outgoing, *, is_task: bool
     ) -> bool:
-        """Send a message to each queue with a matching binding. Return False if there is none."""
+        """Send a message to each queue with a matching binding. Return False if none exists."""
         matching = list(_matching(await self._bindings.all_of(exchange), routing_key))
-        await self._send_to(matching, message)
+        is_sent = await self._send_to(matching, message)
         if is_task and exchange not in self._checked and any(b.needs_record for b in matching):
             self._checked.add(exchange)
             with suppress(DssError, TimeoutError):
                 async with asyncio.timeout(OPTIONAL_S):
                     if problem := await self.lost_bindings(exchange):
                         _log.warning("tasks may reach only some of their queues: %s", problem)
-        return bool(matching)
+        return is_sent
 
     async def lost_bindings(self, exchange: str) -> str:
         """Describe the queues whose bindings to the exchange may be lost, or return ""."""
@@ -248,14 +251,17 @@ class Outbox:
             f"{', '.join(names):.300}. Start their workers, or delete the queues if they are unused"
         )
 
-    async def _send_to(self, bindings: Iterable[Binding], message: Outgoing) -> None:
+    async def _send_to(self, bindings: Iterable[Binding], message: Outgoing) -> bool:
+        """Return False if no queue has got the message. A binding can outlast a temporary queue."""
         sends = [
             self.send(one.queue, _bounded(message, one), create=not one.temporary)
             for one in bindings
         ]
-        for outcome in await asyncio.gather(*sends, return_exceptions=True):
-            if outcome is not None:
+        outcomes = await asyncio.gather(*sends, return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException):
                 raise outcome
+        return any(outcomes)
 
     async def publish_command(self, exchange: str, workers: list[str], message: Outgoing) -> None:
         """Broadcast a control command. One that names its `workers` also works without a cache."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
-from celery.exceptions import TimeLimitExceeded
+from celery.exceptions import BackendError, TimeLimitExceeded
 from celery.utils.serialization import get_pickleable_exception
 from celery.worker import state
 
@@ -18,7 +18,7 @@ from dss.client.queues.snooze import Snooze, snooze_in
 
 
 def run_task(
-    has_key: bool,
+    needs_keys: bool,
     outdated: reruns.Outdated | None,
     target: Callable[..., Any],
     /,
@@ -26,10 +26,13 @@ def run_task(
     **options: Any,
 ) -> Any:
     """Run a task, possibly in a child process. Return Celery's outcome, or the task's snooze."""
-    if has_key:
+    if needs_keys:
         keys.install()
     if outdated is not None and (attempt := running.current.get()) is not None:
-        reruns.forget_result(attempt.task, outdated)
+        try:
+            reruns.forget_result(attempt.task, outdated)
+        except BackendError:
+            return ExceptionInfo()
     try:
         return target(*args, **options)
     except BaseException as error:

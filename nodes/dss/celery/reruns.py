@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from celery import current_app
+from celery.exceptions import BackendError
 from celery.worker import state
 
 from dss.base.task_formats import RERUN_HEADER, rerun_time_s
@@ -58,7 +59,11 @@ def outdated_result(request: Any) -> Outdated | None:
 
 
 def forget_result(task: TaskLabel, outdated: Outdated) -> None:
-    """Delete an earlier run's result. Celery's backends never overwrite a success."""
+    """Delete an earlier run's result. Celery's backends never overwrite a success.
+
+    Raises:
+        BackendError: the earlier result could pass for that of the rerun, so the task must not run.
+    """
     worker = Backlog.current()
     try:
         backend = (worker.app if worker else current_app).tasks[task.task].backend
@@ -68,4 +73,10 @@ def forget_result(task: TaskLabel, outdated: Outdated) -> None:
         elif forget_failure := getattr(backend, "_forget_failure", None):
             forget_failure(task.task_id)
     except Exception as error:  # A backend can raise anything.
-        log_task(_log, logging.WARNING, task, "%s keeps the result of its earlier run: %r", error)
+        if outdated == "any":
+            raise BackendError(
+                f"the rerun was not started, because its earlier result was not deleted: "
+                f"{error!r}. Rerun the task once the result backend works"
+            ) from None
+        text = "%s shows the failure of its earlier run until it ends: %r"
+        log_task(_log, logging.WARNING, task, text, error)

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 from kombu import serialization
 
-from dss.base.errors import Conflict
-from dss.base.limits import CACHE_TTL_MS_MAX
+from dss.base.errors import Conflict, DssError
+from dss.base.limits import CACHE_TTL_MS_MAX, DELAY_MS_MAX
 from dss.base.names import fitting_key
 from dss.celery.envelope import Envelope
 from dss.celery.settings import OUTAGE
@@ -30,8 +30,10 @@ from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.queues.leases import OUTAGE_S
 
-EXPIRES_S: Final = 30 * 86_400.0
-"""How long a revocation is stored by default."""
+EXPIRES_S: Final = DELAY_MS_MAX / 1_000
+"""How long a revocation is stored by default. It outlasts the longest delay in a queue, after which
+a worker receives and discards the task, even if its ETA is still ahead.
+"""
 RECHECK_S: Final = 1.0
 """How long a worker relies on its copy of the summary."""
 SUMMARY_MAX: Final = 1_000
@@ -113,6 +115,13 @@ class Revocations:
             return {_UNLISTED: now + self._expires_s}
         return {digest: expiry for digest, expiry in value.items() if expiry > now}
 
+    async def read_summary(self) -> None:
+        """Get a first copy of the summary, with which a worker can keep working in an outage."""
+        if self._read_at_s == -math.inf:
+            with suppress(TimeoutError, DssError):
+                async with asyncio.timeout(PROBE_S):
+                    await self._look_up([], is_exact=True)
+
     async def among(self, task_ids: Sequence[str], *, is_exact: bool = False) -> dict[str, float]:
         """Return the ids that are revoked, each with the Unix time of its revocation.
 
@@ -131,7 +140,9 @@ class Revocations:
             except (TimeoutError, *OUTAGE) as error:
                 _log.warning("revoked Celery tasks cannot be looked up: %r", error)
             is_recent = self._probe_at_s is not None or clock_s() < self._read_at_s + SUMMARY_AGE_S
-            if not self._summary or (is_recent and _UNLISTED not in self._summary):
+            # A worker that has never read the summary cannot know that nothing is revoked.
+            is_empty = not self._summary and self._read_at_s > -math.inf
+            if is_empty or (is_recent and _UNLISTED not in self._summary):
                 self._probe_at_s = clock_s() + PROBE_INTERVAL_S
             else:
                 await asyncio.sleep(OUTAGE_S)

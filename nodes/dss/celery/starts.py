@@ -19,10 +19,9 @@ from celery.exceptions import NotRegistered, WorkerLostError
 from celery.worker import state
 from celery.worker.request import Request
 
-from dss.celery import activity, outcomes, reruns
+from dss.celery import activity, keys, outcomes, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.channel import Message
-from dss.celery.envelope import INHERITED_KEY, KEY_HEADER
 from dss.client.queues.settings import warn_defeated
 from dss.client.queues.subscription import exhausted_reason
 from dss.client.queues.task_logs import TaskLabel, log_task
@@ -93,8 +92,9 @@ class Guard:
         if not isinstance(getattr(request, "message", None), Message):
             return self._apply(target, args, kwargs, **options)
         delivery = request.message.delivery
-        has_key = KEY_HEADER in request.request_dict or INHERITED_KEY in request.request_dict
-        target, args = outcomes.run_task, (has_key, reruns.outdated_result(request), target, *args)
+        needs_keys = keys.is_needed(request.task.name, request.request_dict)
+        args = (needs_keys, reruns.outdated_result(request), target, *args)
+        target = outcomes.run_task
         options["callback"] = partial(outcomes.report, request)
         options["error_callback"] = partial(outcomes.report_error, request)
         options["timeout_callback"] = partial(outcomes.report_timeout, request)

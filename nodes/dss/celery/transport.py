@@ -195,7 +195,7 @@ class Transport(base.Transport):  # type: ignore[misc]
     It reads these `broker_transport_options`:
 
     * `lease`: seconds until the tasks of a crashed or stalled worker are redelivered (default 15).
-    * `revoke_expires`: seconds for which a revocation is stored (default 30 days).
+    * `revoke_expires`: seconds for which a revocation is stored (default 366 days).
     * `global_keyprefix`: a prefix for names, after the URL's namespace.
     * `queue_settings`: maps Celery's queue names to arguments of `Queue.create`, such as limits.
     """

@@ -208,13 +208,13 @@ class DssConsumer(Consumer):
         return batch, bool(unclear) and await self._subscription.detector.crashed_recently()
 
     def _decode(self, received: dss_messages.Message) -> Received | None:
-        """Decode a received message. If it is not a Dramatiq message, reject it and return None."""
+        """Decode a received message. If it is not a Dramatiq message, settle it and return None."""
         try:
             message = Received(self, self._queue_name, received)
             hash(message.actor_name)
         except (DecodeError, TypeError) as error:
             cause = reason_of(error.error if isinstance(error, DecodeError) else error)
-            self._run(lambda _: self._subscription.reject_foreign(received, "Dramatiq", cause))
+            self._run(lambda _: self._subscription.settle_undecodable(received, "Dramatiq", cause))
             return None
         return message
 

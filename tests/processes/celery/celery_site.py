@@ -107,6 +107,17 @@ def create_app(settings):
             keyed.delay("child")
             raise self.replace(group(keyed.si("part"), keyed.si("part")))
 
+    @app.task(name="resent", bind=True, shared=False)
+    def resent(self, how, dedup_id):
+        """Send this task again with a `dedup_id`, as a retry or as its own replacement."""
+        record(f"resent {how}")
+        if how == "retry" and self.request.retries < 2:
+            raise self.retry(countdown=0, dedup_id=dedup_id)
+        if how == "replace":
+            raise self.replace(resent.s("replacement", None).set(dedup_id=dedup_id))
+        if how == "child":
+            note.apply_async(["child"], dedup_id=dedup_id)
+
     @app.task(name="stop", shared=False)
     def stop():
         os.kill(os.getpid(), signal.SIGTERM)

@@ -387,6 +387,20 @@ def test_rerun__deletes_the_earlier_result_before_it_starts(lab, cluster, tool):
         lab.app.AsyncResult(task_id).get(TIMEOUT_S)
 
 
+def test_rerun_whose_earlier_result_cannot_be_deleted__fails_without_running(lab):
+    results = lab.folder / "results"
+    results.mkdir()
+    lab.settings |= {"result_backend": f"file://{results}", "task_acks_late": True}
+    lab.queue().create(history=3_600)
+    task_id = lab.task("note", "rerun").delay().id
+    lab.queue().ack(*lab.queue().receive(wait=None))
+    (results / f"celery-task-meta-{task_id}").mkdir()  # The backend cannot unlink a directory.
+    lab.queue().rerun(task_id)
+    lab.worker(pool="solo")
+    status = lab.expect(lab.app.AsyncResult(task_id), state="failed")
+    assert ("earlier result was not deleted" in status.error, lab.runs()) == (True, {})
+
+
 def test_rerun__keeps_a_result_that_the_new_run_has_already_stored(lab, monkeypatch):
     lab.queue().create(history=3_600)
     task_id = lab.task("add", 1, 2).delay().id

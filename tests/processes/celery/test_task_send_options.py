@@ -242,6 +242,13 @@ def test_dedup_id__drops_tasks_with_other_keys(lab, partitions, key):
     assert [one.key for one in lab.queue().peek()] == [key]
 
 
+def test_dedup_id_in_an_ordered_queue__keeps_the_key(lab):
+    lab.queue().create(partitions=2, ordered=True)
+    for dedup_id in "aab":
+        lab.app.send_task("add", dedup_id=dedup_id, key="account")
+    assert [one.key for one in lab.queue().peek()] == ["account"] * 2
+
+
 # --- Celery's results -----------------------------------------------------------------------
 
 

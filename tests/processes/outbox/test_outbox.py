@@ -214,6 +214,22 @@ def test_open_transaction__delays_no_later_one_and_is_not_missed(play):
     play(scenario)
 
 
+def test_dedup_id__drops_only_a_repetition_of_the_same_task(play):
+    async def scenario(site):
+        queue, task = await site.other_queue()
+        other = site.worker.task("other", queue=queue.name)(task.function)
+        site.worker.configure(queues=[site.worker.queue])
+        first, second = (one.with_options(dedup_id="order-42") for one in (task, other))
+        await first.send("direct")
+        await site.commit(first, "repetition")
+        await site.commit(second, "other task")
+        async with running(site.worker):
+            await until(lambda: "pending" not in site.states())
+        assert sorted(values_of(await queue.receive(10))) == ["direct", "other task"]
+
+    play(scenario)
+
+
 def test_send__applies_all_options(play):
     async def scenario(site):
         queue, task = await site.other_queue()

@@ -479,15 +479,15 @@ def test_def_task_of_the_asyncio_worker__looks_up_and_cancels_without_await(clus
     with_shop(cluster, scenario)
 
 
-def test_same_unique_id__merges_only_calls_of_the_same_task(cluster):
+def test_same_unique_id_or_dedup_id__merges_only_calls_of_the_same_task(cluster):
     async def scenario(shop):
         other = shop.worker.task("invoice")(lambda: None)
         await shop.queue.delete()
         await shop.queue.create(partitions=1)
-        for option, distinct in (("unique_id", 2), ("dedup_id", 1)):
+        for option in ("unique_id", "dedup_id"):
             tasks = [one.with_options(**{option: "order-42"}) for one in (shop.task, other)]
             sent = [await task.send() for task in tasks * 2]
-            assert (sent[:2], len(set(sent))) == (sent[2:], distinct)
+            assert (sent[:2], len(set(sent))) == (sent[2:], 2)
 
     with_shop(cluster, scenario)
 

@@ -67,3 +67,22 @@ def test_revocation_lookup__waits_only_if_the_summary_may_be_incomplete(monkeypa
 
     assert asyncio.run(look_up()).keys() == {"a", "b"}
     assert cache.failures == (0 if flaw else 2)
+
+
+@pytest.mark.parametrize("starts_in_outage", [False, True])
+def test_worker_without_a_copy_of_the_revocations__waits_for_the_cache(
+    monkeypatch, starts_in_outage
+):
+    monkeypatch.setattr(revocations, "OUTAGE_S", 0)
+    cache = FlakyCache({})
+
+    async def look_up():
+        await revocations.Revocations(cache, "", 3_600).add(["a"])
+        worker = revocations.Revocations(cache, "", 3_600)
+        cache.failures = int(starts_in_outage)
+        await worker.read_summary()
+        cache.failures = 3
+        return await worker.among(["a", "b"])
+
+    assert asyncio.run(look_up()).keys() == {"a"}
+    assert cache.failures == (0 if starts_in_outage else 2)

@@ -84,7 +84,7 @@ def test_unknown_actor__dead_lettered_with_the_reason(caplog: pytest.LogCaptureF
         with_broker(scenario)
 
 
-def test_foreign_message__dead_lettered_and_the_worker_continues(caplog) -> None:
+def test_message_that_is_no_task__dead_lettered_and_the_worker_continues(caplog) -> None:
     def scenario(broker: DssBroker) -> None:
         got: list[int] = []
 
@@ -94,7 +94,7 @@ def test_foreign_message__dead_lettered_and_the_worker_continues(caplog) -> None
 
         put.send(1)
         queue = broker.client.queue("default")
-        queue.send_many([b"hello", {"task": "put"}])
+        queue.send_many([b"hello", {"actor": "put"}])
         with RunningWorker(broker):
             put.send(2)
         assert sorted(got) == [1, 2]
@@ -328,3 +328,17 @@ def test_dramatiq_is_not_installed__import_error_when_the_broker_is_used(
     monkeypatch.setitem(sys.modules, "dramatiq", None)
     with pytest.raises(ImportError, match="pip install dramatiq"):
         _ = dss.dramatiq.DssBroker
+
+
+def test_option_dedup_id__drops_no_member_of_a_group_or_pipeline() -> None:
+    def scenario(broker: DssBroker) -> None:
+        got: list[int] = []
+        put = dramatiq.actor(lambda number: got.append(number), actor_name="put", broker=broker)
+        options = {"dedup_id": "order-42", "pipe_ignore": True}
+        messages = [put.message_with_options(args=(number,), **options) for number in range(4)]
+        with RunningWorker(broker):
+            dramatiq.group(messages[:2], broker=broker).run()
+            dramatiq.pipeline(messages[2:], broker=broker).run()
+        assert sorted(got) == [0, 1, 2, 3]
+
+    with_broker(scenario)

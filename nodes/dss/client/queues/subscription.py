@@ -34,6 +34,7 @@ from dss.base.limits import PAUSE_MS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
+from dss.client.queues.deferrals import Framework, defer_foreign
 from dss.client.queues.heartbeat import Heartbeats
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
@@ -426,12 +427,17 @@ class Subscription:
             waiting = self.leases.unsettled(self.leases.unstarted.copy())
             self.release(*filter(is_selected, waiting))
 
-    async def reject_foreign(self, message: Message, framework: str, cause: str) -> None:
-        """Reject an undecodable message. The log omits `cause`, which may quote the body."""
+    async def settle_undecodable(self, message: Message, framework: Framework, cause: str) -> None:
+        """Requeue another framework's task, and reject any other message.
+
+        The log omits `cause`, which may quote the body.
+        """
+        if await defer_foreign(self.leases, message, framework):
+            return
         problem = f"not a {framework} message"
         log_task(
             _log, logging.ERROR, label_of(self.queue.name, message),
-            "%s of queue %r is a dead letter (%s). If another application or framework "
+            "%s of queue %r is a dead letter (%s). If another application "
             "sent it, give each its own namespace, and redrive the message",
             self.queue.name, problem,
         )  # fmt: skip

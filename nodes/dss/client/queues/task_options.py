@@ -1,6 +1,6 @@
-"""The send options `key` and `unique_id` of Celery and Dramatiq.
+"""The send options of tasks: `dedup_id`, and the `key` and `unique_id` of Celery and Dramatiq.
 
-Both frameworks accept options of any name, so an application may use these two as labels of its
+Both frameworks accept options of any name, so an application may use the last two as labels of its
 own. No value may therefore fail a send, or merge tasks that have different names.
 """
 
@@ -44,6 +44,16 @@ def unique_id_text(option: object) -> str | None:
     return None if isinstance(option, bool) else id_text(option)
 
 
+def scoped_dedup_id(dedup_id: Any, task: str, *position: object) -> Any:
+    """Combine a `dedup_id` with a task's name and position, so that it drops no other task.
+
+    An id that the nodes would refuse is returned unchanged, so that they still do.
+    """
+    if not isinstance(dedup_id, str) or not 0 < len(dedup_id) <= DEDUP_ID_CHARS_MAX:
+        return dedup_id
+    return scoped_unique_id(ascii((task, *position)), dedup_id)
+
+
 def _digest(text: str) -> str:
     return sha256(text.encode(errors="surrogatepass")).hexdigest()
 
@@ -55,10 +65,10 @@ class Layouts:
         self._settings: dict[str, dict[str, Any]] = {}
         self._until_s = 0.0
 
-    async def is_partitioned(self, queue: Queue) -> bool:
-        """Return True if the queue has several partitions."""
+    async def key_only_selects_partition(self, queue: Queue) -> bool:
+        """Return True if the queue has several partitions, and does not keep a key's order."""
         settings = await self._settings_of(queue)
-        return bool(settings) and settings.get("partitions") != 1
+        return bool(settings) and settings.get("partitions") != 1 and not settings.get("ordered")
 
     async def accepts_inherited_key(self, queue: Queue) -> bool:
         """Return False if tasks that share a key would run in sequence, or fill one partition."""

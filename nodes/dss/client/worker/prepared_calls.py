@@ -91,7 +91,7 @@ def request_arguments(body: bytes, task_options: Mapping[str, Any]) -> dict[str,
 
 
 def listed_calls(calls: Iterable[PreparedCall]) -> list[PreparedCall]:
-    """Return the calls as a list, or raise Invalid if they are something else."""
+    """Return the calls as a list. Raise Invalid for other items, or if one would drop another."""
     advice = "send_many takes a list of calls, such as [task.prepare(1), task.prepare(2)]"
     if not isinstance(calls, Iterable):
         raise Invalid(f"{advice}, not {type(calls).__name__}")
@@ -99,7 +99,26 @@ def listed_calls(calls: Iterable[PreparedCall]) -> list[PreparedCall]:
     for index, call in enumerate(result):
         if not isinstance(call, PreparedCall):
             raise Invalid(f"{advice}, but calls[{index}] is of type {type(call).__name__}")
+    _check_dedup_ids(result)
     return result
+
+
+def _check_dedup_ids(calls: Sequence[PreparedCall]) -> None:
+    """Refuse different calls of one task that share a `dedup_id`, because only one would run."""
+    first_indexes: dict[tuple[str, str], int] = {}
+    for index, call in enumerate(calls):
+        if "dedup_id" not in call.task._send_options:
+            continue
+        dedup_id = call.task._send_options["dedup_id"]
+        if not isinstance(dedup_id, str):
+            continue
+        first = first_indexes.setdefault((call.task.queue, dedup_id), index)
+        if calls[first].body != call.body:
+            raise Invalid(
+                f"task {call.task.name!r}: calls[{first}] and calls[{index}] have the same "
+                "dedup_id but different arguments, so only the first would run. Give each call its "
+                "own dedup_id, or omit the later call"
+            )
 
 
 async def send_calls(calls: Sequence[PreparedCall], client: Client) -> list[str]:
@@ -112,7 +131,7 @@ async def send_calls(calls: Sequence[PreparedCall], client: Client) -> list[str]
     for queue, indexes in indexes_by_queue.items():
         for part in slices(indexes):
             batch = [calls[index] for index in part]
-            messages = [request_arguments(call.body, call.task._options) for call in batch]
+            messages = [request_arguments(call.body, call.task._send_options) for call in batch]
             results = await send_batch(client.queue(queue), batch, messages)
             errors: dict[int, DssError] = {}
             for index, result in zip(part, results, strict=True):

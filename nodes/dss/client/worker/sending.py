@@ -18,6 +18,7 @@ from dss.client.clock import clock_s
 from dss.client.queues import task_lookups
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import create_queue
+from dss.client.queues.task_options import scoped_dedup_id
 from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.django_connections import django_has_databases
 from dss.client.worker.errors import TaskFailed, TaskGone
@@ -64,6 +65,10 @@ class SendableTask(TaskBase[P, R]):
         super().__init__(name, function, retry_policy, may_await=may_await)
         self._default = worker
         self._options = options
+        self._send_options = options
+        """The options as the queue gets them, with a `dedup_id` that is specific to this task."""
+        if options.get("dedup_id") is not None:
+            self._send_options = {**options, "dedup_id": scoped_dedup_id(options["dedup_id"], name)}
 
     @property
     def queue(self) -> str:
@@ -83,7 +88,7 @@ class SendableTask(TaskBase[P, R]):
     async def _send(
         self, body: dict[str, Any], client: Client, more: Mapping[str, Any] | None = None
     ) -> str:
-        options = {**self._options, **more} if more else self._options
+        options = {**self._send_options, **more} if more else self._send_options
         settings = self._default._options.settings_of(self.queue)
         on_created = self._default._on_queue_created
         return await send_task(self.queue, body, options, client, settings, on_created)
@@ -105,7 +110,7 @@ class SendableTask(TaskBase[P, R]):
 
     def _in_queue(self, queue: str) -> Self:
         task = copy(self)
-        task._options = {"queue": queue}
+        task._options = task._send_options = {"queue": queue}
         return task
 
     async def _status_at(self, found: Location, row_id: str, client: Client) -> TaskStatus:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, DEDUP_ID_CHARS_MAX
 from dss.client import DssError, Indeterminate, Invalid, PreparedCall, Queue, TooLarge, Worker
 from dss.client.queues.requests import QueueRequests
 from dss.client.transport.queue_router import QueueRouter
@@ -63,6 +63,35 @@ def test_prepared_call__keeps_its_arguments_and_options_and_is_a_new_task_each_t
         assert ids[2] == ids[3]
         assert await drain(queue) == [(ids[0], [1]), (ids[1], [1])]
         await counts(queue, delayed=1)
+
+    with_worker(scenario)
+
+
+def test_dedup_id__drops_only_a_repetition_of_the_same_task() -> None:
+    dedup_id = "é" * DEDUP_ID_CHARS_MAX
+
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        names = ("charge", "ship", "n" * 500)
+        tasks = [worker.task(name)(mail).with_options(dedup_id=dedup_id) for name in names]
+        ids = await worker.send_many(task.prepare(1) for task in tasks)
+        assert [await task.with_options(priority=1).send(2) for task in tasks] == ids
+        plain = await queue.send({"args": [3]}, dedup_id=dedup_id)
+        assert await queue.send("repetition", dedup_id=dedup_id) == plain
+        assert await drain(queue) == [*[(one, 1) for one in ids], (plain, 3)]
+        for invalid in ("", f"{dedup_id}x"):
+            with pytest.raises(Invalid):
+                await tasks[0].with_options(dedup_id=invalid).send(4)
+
+    with_worker(scenario)
+
+
+def test_different_calls_with_one_dedup_id__are_refused_before_anything_is_sent() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        task = worker.task("mail")(mail).with_options(dedup_id="newsletter")
+        await queue.create()
+        with pytest.raises(Invalid, match=r"calls\[0\] and calls\[1\] have the same dedup_id"):
+            await worker.send_many(task.prepare(user) for user in ("ann", "bob"))
+        assert await drain(queue) == []
 
     with_worker(scenario)
 

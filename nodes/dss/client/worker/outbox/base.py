@@ -80,7 +80,7 @@ class OutboxBase:
                     "worker too. Both can use the same table"
                 )
             keep_s = self._keep_s + (task.retry_policy.result_ttl or 0)
-            call = Call(task.name, task.queue, prepared.body, task._options)
+            call = Call(task.name, task.queue, prepared.body, task._send_options)
             rows.append(new_row(new_id(), call, keep_s))
         return rows
 
