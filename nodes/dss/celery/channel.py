@@ -25,7 +25,15 @@ from dss.base.errors import DssError, NotFound
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
 from dss.base.task_formats import NOTICE_HEADER
-from dss.celery import at_exit, cancellations, final_results, ignored_options, reruns
+from dss.celery import (
+    at_exit,
+    cancellations,
+    dedup_ids,
+    final_results,
+    ignored_options,
+    reruns,
+    running,
+)
 from dss.celery.backlog import Backlog
 from dss.celery.bindings import Binding
 from dss.celery.envelope import Envelope, encode, message_ttl
@@ -324,6 +332,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             self._run_command(outbox.publish_command, exchange, workers, outgoing)
         if outgoing.unique is not None:
             final_results.revoke_if_merged(self, message, outgoing.unique)
+        # A redelivered task sends its successors with the same task ids, so their chord is intact.
+        if outgoing.duplicates and not running.has_returned():
+            dedup_ids.check_chord(is_dropped=all(outgoing.duplicates))
 
     def _refuse_unroutable_task(self, exchange: str, routing_key: str) -> NoReturn:
         """Raise for a task that has reached no queue. AMQP would drop it, and report success."""

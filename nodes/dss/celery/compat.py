@@ -70,6 +70,7 @@ BACKPORTED: Final = (
 USED: Final = (
     Internal("celery._state", "_get_active_apps", "broadcasts and merged tasks"),
     Internal("celery.canvas:group", "apply_async", "the dedup_id of a group"),
+    Internal("celery.canvas:_chord", "run", "the dedup_id of a chord"),
     Internal("celery:Celery", "_tasks", "results of merged and cancelled tasks"),
     Internal("celery.backends.rpc:RPCBackend", "_to_result", "results of merged tasks"),
     Internal("celery.result:AsyncResult", "_get_task_meta _maybe_set_cache", "waiting for results"),

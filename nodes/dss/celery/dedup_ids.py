@@ -20,6 +20,7 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
+from dss.base.errors import Invalid
 from dss.client.queues.task_options import scoped_dedup_id
 
 DEDUP_HEADER: Final = "dss_dedup_id"
@@ -36,6 +37,8 @@ class _GroupSend(NamedTuple):
     call: FrameType
     members: Counter[tuple[str, str]]
     """How many of its tasks have been sent, by name and `dedup_id`."""
+    is_chord_dropped: dict[FrameType, bool]
+    """For each call of `chord.run`, whether the first task of its header was a duplicate."""
 
 
 _latest_group: Final[ContextVar[_GroupSend | None]] = ContextVar("dss_celery_group", default=None)
@@ -67,20 +70,38 @@ def _current_group() -> _GroupSend | None:
     first task lacks it. A wrapper of `group.apply_async` would miss a process's first group,
     because kombu may load the transport only during that call.
     """
-    calls = [
-        frame
-        for frame, _ in walk_stack(None)
-        if frame.f_code.co_qualname == "group.apply_async"
-        and frame.f_globals.get("__name__") == "celery.canvas"
-    ]
-    if not calls:
+    if (call := _outermost_call("group.apply_async")) is None:
         _latest_group.set(None)
         return None
     group = _latest_group.get()
-    if group is None or group.call is not calls[-1]:
-        group = _GroupSend(calls[-1], Counter())
+    if group is None or group.call is not call:
+        group = _GroupSend(call, Counter(), {})
         _latest_group.set(group)
     return group
+
+
+def _outermost_call(method: str) -> FrameType | None:
+    outermost = None
+    for frame, _ in walk_stack(None):
+        if (frame.f_globals.get("__name__"), frame.f_code.co_qualname) == ("celery.canvas", method):
+            outermost = frame
+    return outermost
+
+
+def check_chord(*, is_dropped: bool) -> None:
+    """Raise if the queue has dropped only some tasks of the chord that is being sent.
+
+    That happens when a send that has failed halfway is repeated. The dropped tasks count towards
+    the first chord, and the others towards the second, so neither would send its body.
+    """
+    group, chord = _current_group(), _outermost_call("_chord.run")
+    if group is None or chord is None:
+        return
+    if group.is_chord_dropped.setdefault(chord, is_dropped) != is_dropped:
+        raise Invalid(
+            "this chord cannot finish, because an earlier send has used the dedup_id of some of "
+            "its tasks. Send it with a new dedup_id, which runs those tasks again"
+        )
 
 
 def chosen_id(request: Mapping[str, Any]) -> str | None:

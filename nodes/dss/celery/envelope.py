@@ -89,6 +89,8 @@ class Outgoing(NamedTuple):
     """True if the sender chose `dedup_id`, so that a message with another key may have it too."""
     inherited_key: str | None = None
     """Replaces a missing `key` in the queues that accept an inherited one."""
+    duplicates: list[bool] | None = None
+    """If set, collects whether each queue has dropped the message for an earlier send's id."""
 
     @property
     def options(self) -> dict[str, Any]:
@@ -105,8 +107,8 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
     # is not sent along, or a consumer that republishes the message would have it dropped.
     chosen_id = envelope.properties.get("dedup_id")
     is_shared = chosen_id is not None
-    may_be_resent = is_shared or _SEND_ID in envelope.properties
-    if _SEND_ID not in envelope.properties:
+    is_retry = _SEND_ID in envelope.properties
+    if not is_retry:
         send_id = _scoped_id(envelope, chosen_id) if is_shared else uuid4().hex
         envelope.properties[_SEND_ID] = send_id
     dedup_id = envelope.properties[_SEND_ID]
@@ -130,7 +132,7 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
         envelope = envelope._replace(headers={**envelope.headers, INHERITED_KEY: inherited})
     unique, unique_id = None, unique_id_text(properties.get("unique_id"))
     if may_merge and unique_id is not None and (task := _independent_task(envelope)):
-        unique = UniqueSend(task, unique_id, may_be_resent=may_be_resent)
+        unique = UniqueSend(task, unique_id, may_be_resent=is_shared or is_retry)
     priority = min(max(int(properties.get("priority") or 0), 0), MESSAGE_PRIORITY_MAX)
     at = ttl = headers = None
     if "task" in envelope.headers:
@@ -144,11 +146,12 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
             headers[SNOOZED_HEADER] = "true"
     elif properties.get("expiration") is not None:
         ttl = message_ttl(int(properties["expiration"]) / 1_000)
+    duplicates: list[bool] | None = [] if is_shared and not is_retry else None
     head = json.dumps(envelope._replace(properties=properties)[:-1])
     body = b"%b\n%b" % (head.encode(), envelope.body)
     return Outgoing(
         body, at, ttl, priority, dedup_id, headers, envelope.task_id, {}, key, unique, is_shared,
-        inherited,
+        inherited, duplicates,
     )  # fmt: skip
 
 

@@ -23,7 +23,7 @@ from dss.client.client import Client
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.settings import apply_settings, create_queue, warn_if_missing
-from dss.client.queues.task_options import Layouts, warn_not_unique
+from dss.client.queues.task_options import Layouts, send_deduplicated, warn_not_unique
 from dss.client_common.task_tracker import TaskTracker
 
 EVENTS_MAX: Final = BATCH_ITEMS_MAX
@@ -221,6 +221,10 @@ class Outbox:
             message = message._replace(key=None)
         if message.unique is not None:
             message_id = await message.unique.send(queue, body, **message.options)
+        elif message.duplicates is not None and str(message.task_id) not in self._tracker:
+            message_id, is_duplicate = await send_deduplicated(queue, body, **message.options)
+            if is_duplicate is not None:
+                message.duplicates.append(is_duplicate)
         else:
             message_id = await queue.send(body, **message.options)
         if message.task_id is not None:

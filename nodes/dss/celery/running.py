@@ -36,6 +36,9 @@ class Link(Protocol):
     @property
     def is_cancelled(self) -> bool: ...
 
+    @property
+    def has_returned(self) -> bool: ...
+
     def report(self, progress_json: str) -> None: ...
 
     def set_returned(self) -> None:
@@ -103,6 +106,12 @@ def run(attempt: Attempt, task: Callable[..., Any], /, *args: Any, **options: An
         progress_sink.reset(outer_sink)
         current.reset(outer)
         _uncalled.set(None)
+
+
+def has_returned() -> bool:
+    """Return True if the current task's function has ended, so that Celery sends its successors."""
+    attempt = current.get()
+    return attempt is not None and attempt.link.has_returned
 
 
 @cache

@@ -11,10 +11,10 @@ from celery_lab import TIMEOUT_S, Lab
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from dss import client
-from dss.base.errors import Indeterminate
+from dss.base.errors import Indeterminate, Invalid
 from dss.base.limits import DEDUP_ID_CHARS_MAX
 from dss.client.queues.queue import requests_of
+from dss.client.queues.requests import QueueRequests
 from helpers.processes.dss_up import environment
 
 PROTOCOLS = pytest.mark.parametrize("protocol", [2, 1])
@@ -57,18 +57,40 @@ def test_members_with_their_own_ids__are_recognized_in_any_group_and_alone(lab):
 
 
 def test_member_whose_response_is_lost__is_sent_once(lab, monkeypatch):
-    send, losses = client.Queue.send, [False, True, False]
+    call, losses = QueueRequests.call, [False, True, False]
 
-    async def lossy_send(*args, **options):
-        message_id = await send(*args, **options)
-        if losses and losses.pop():
+    async def lossy_call(self, op, *args):
+        response = await call(self, op, *args)
+        if op == "send" and losses and losses.pop():
             raise Indeterminate("the response was lost")
-        return message_id
+        return response
 
     lab.queue().create()
-    monkeypatch.setattr(client.Queue, "send", lossy_send)
-    group([lab.task("add", 1, 2)] * 3, app=lab.app).apply_async(dedup_id="sums")
+    monkeypatch.setattr(QueueRequests, "call", lossy_call)
+    chord([lab.task("add", 1, 2)] * 3, lab.task("total"), app=lab.app).apply_async(dedup_id="sums")
     assert (losses, ready(lab)) == ([], 3)
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_chord_that_is_repeated_after_half_a_send__raises_unless_it_can_finish(lab, is_frozen):
+    def sums(exchange):
+        route = {"exchange": exchange, "routing_key": "celery"}
+        header = [lab.task("add", 1, 2), lab.task("add", 3, 4, **route)]
+        return chord(header, lab.task("total"), app=lab.app)
+
+    workflow = sums("later")
+    if is_frozen:
+        workflow.freeze()
+    with pytest.raises(OperationalError, match="was not sent"):
+        workflow.apply_async(dedup_id="sums")
+    with lab.app.connection_for_write() as connection:
+        Queue("celery", Exchange("later", "topic"), "celery")(connection).declare()
+    if is_frozen:
+        workflow.apply_async(dedup_id="sums")
+        assert ready(lab) == 2
+    else:
+        with pytest.raises(Invalid, match="this chord cannot finish"):
+            sums("later").apply_async(dedup_id="sums")
 
 
 @pytest.mark.slow

@@ -54,6 +54,15 @@ def scoped_dedup_id(dedup_id: Any, task: str, *position: object) -> Any:
     return scoped_unique_id(ascii((task, *position)), dedup_id)
 
 
+async def send_deduplicated(queue: Queue, body: bytes, **options: Any) -> tuple[str, bool | None]:
+    """Do as `Queue.send`, and also return whether the message was dropped as a duplicate.
+
+    That is None after a lost response, because the retry may have matched its own first attempt.
+    """
+    response = await queue._send(body, **options)
+    return str(response["id"]), None if "resent" in response else bool(response.get("duplicate"))
+
+
 def _digest(text: str) -> str:
     return sha256(text.encode(errors="surrogatepass")).hexdigest()
 
