@@ -127,13 +127,13 @@ def test_backup_without_bindings__a_task_raises_or_is_reported(lab, caplog):
     assert "only some of their queues" in caplog.text
 
 
-def test_unroutable_task_while_all_queues_are_bound__is_dropped_with_a_warning(lab, caplog):
+def test_unroutable_task_while_all_queues_are_bound__raises(lab):
     lab.task("add", 1, 2).delay()
     lab.task("add", 1, 2).apply_async(queue="mail")
     assert not lab.queue(RECORDS_QUEUE).delete()
     declare(lab, "billing")
-    send(lab, "nobody.listens")
-    assert "a task was dropped" in caplog.text
+    with pytest.raises(OperationalError, match=r"not sent.*'nobody\.listens'.*correct the task's"):
+        send(lab, "nobody.listens")
 
 
 def test_broadcast_and_plain_message_without_listeners__are_dropped(lab):

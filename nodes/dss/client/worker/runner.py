@@ -28,7 +28,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.json_text import is_plain
 from dss.client.queues.consumer import reason_of
-from dss.client.queues.deferrals import defer
+from dss.client.queues.deferrals import defer, defer_foreign
 from dss.client.queues.error_groups import leaves_of
 from dss.client.queues.heartbeat import Sample
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
@@ -410,6 +410,8 @@ class QueueRunner:
             self._leases.drop(message)
             return
         if call is None:
+            if await defer_foreign(self._leases, message, "Worker or Django"):
+                return
             schema = '{"task": "name", "args": […], "kwargs": {…}}'
             await self._dead_letter(message, f"not a task: its body is not {schema}")
             return
