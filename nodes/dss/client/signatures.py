@@ -42,3 +42,14 @@ def resolved(
     names = getattr(inspect.unwrap(function), "__globals__", {})
     alone = SimpleNamespace(__annotations__={"value": annotation})
     return get_type_hints(alone, names, local_names, include_extras=True)["value"]
+
+
+def is_decorated(function: Callable[..., object]) -> bool:
+    """Return True for a wrapper with `*args`, which may pass further arguments to its function."""
+    if not hasattr(function, "__wrapped__"):
+        return False
+    try:
+        outer = signature_of(function, follow_wrapped=False)
+    except ValueError:  # It is implemented in C, like `functools.cache`.
+        return False
+    return any(each.kind is each.VAR_POSITIONAL for each in outer.parameters.values())

@@ -241,6 +241,9 @@ class Lock:
             hold.was_deferred = hold.is_deferred = True
             transactions.join((self._client, self.name), hold, connections)
         elif not hold.release():
+            if is_needed and (connections := transactions.open_transactions()):
+                # The caller may catch the error, and the lost hold must still fail the commit.
+                transactions.join(hold, hold, connections)
             raise self._not_owned("release")
 
     def extend(self, additional_time: Duration, replace_ttl: bool = False) -> bool:

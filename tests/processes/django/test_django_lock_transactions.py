@@ -172,6 +172,16 @@ def test_waiter_gets_the_lock_after_the_timeout__the_commit_fails(cache, alias, 
     assert (hooks, cache.lock("stock").locked()) == ([], False)
 
 
+def test_lock_times_out_in_its_block_and_the_error_is_caught__the_commit_fails(cache):
+    def write():
+        lock = cache.lock("stock", timeout=0.2)
+        with ThreadPoolExecutor(1) as pool, pytest.raises(LockNotOwnedError), lock:
+            pool.submit(use_lock, cache).result()
+
+    with pytest.raises(LockNotOwnedError, match="was rolled back"), atomic():
+        write()
+
+
 def test_transactions_take_locks_in_opposite_orders__one_fails_and_the_other_commits(cache):
     barrier = threading.Barrier(2, timeout=60)
 

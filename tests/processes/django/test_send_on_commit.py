@@ -59,7 +59,7 @@ asyncio.run(main())
 class Update(BaseModel):
     name: str | None = None
 
-@sync.Worker(client).task("update", queue=queue.name, convert=True)
+@sync.Worker(client).task("update", queue=queue.name)
 def update(change: Update): ...
 
 with transaction.atomic():
@@ -73,5 +73,5 @@ def test_both_clients__send_only_the_committed_calls_as_they_were_made(cluster):
     with sync.connect(cluster.endpoints()) as client:
         sent = [message.body for message in client.queue(name).receive(10)]
         client.queue(name).delete()
-    assert sent.pop()["dss_hints"] == {"args.0": {"unset": {"fields": ["name"]}}}
+    assert sent.pop()["dss_hints"]["args.0"]["unset"] == {"fields": ["name"]}
     assert [body["args"] for body in sent] == [["outside"], [["committed"]]] * 2

@@ -135,7 +135,7 @@ def test_run_until_empty__includes_follow_up_tasks_and_retries(client):
 def test_run_until_empty__reports_failed_and_remaining_tasks(client):
     worker = sync.Worker(client)
     divide = worker.task("divide", retries=0)(lambda number: 1 / number)
-    with pytest.raises(sync.Invalid, match="takes a DSS Worker, not Task"):
+    with pytest.raises(sync.Invalid, match=r"takes a DSS Worker, not .*Task"):
         run_until_empty(divide)
     divide.send(0)
     with pytest.raises(AssertionError, match=r"1 task.*ZeroDivisionError"):

@@ -66,7 +66,7 @@ def test_blocking_worker__runs_them_beside_its_tasks(cluster, group):
 
         @worker.task("invite", result_ttl=60)
         def invite(group: Group) -> Group:
-            return group
+            return {"name": group.name}
 
         task_id = invite.send(group)
         run_until_empty(worker)

@@ -10,7 +10,7 @@ import redis
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
-from dss.base.errors import Unavailable
+from dss.base.errors import Indeterminate, Unavailable
 from dss.django import DssCache
 from dss.django.checks import check_caches
 from dss.django.options import review
@@ -94,7 +94,8 @@ def test_missing_serializer__is_refused_because_it_might_encrypt(name):
 def test_outage_that_is_ignored__still_fails_the_deletion_of_a_session(engine):
     cache = backend(IGNORE_EXCEPTIONS=True, wait=0.01)
     assert cache.delete("page") is None
-    with pytest.raises(Unavailable):
+    # The timeout may fall into an attempt to connect, which leaves the outcome unknown.
+    with pytest.raises((Unavailable, Indeterminate)):
         cache.delete(f"django.contrib.sessions.{engine}{'a' * 32}")
 
 

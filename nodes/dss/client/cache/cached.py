@@ -32,11 +32,12 @@ from dss.client.cache.call_identity import (
     KEY_TYPES,
     annotated_class_name,
     bound_values,
+    class_name,
     describe_constants,
     omitted_from_field,
 )
 from dss.client.cache.single_flight import LoadOptions, Variant
-from dss.client.signatures import resolved, signature_of
+from dss.client.signatures import is_decorated, resolved, signature_of
 from dss.client.typed_values.conversion import check_type
 
 P = ParamSpec("P")
@@ -74,8 +75,8 @@ def key_text(name: str, value: Any) -> str:
     elif not isinstance(value, KEY_TYPES):
         raise Invalid(
             f"argument {name!r} is of type {type(value).__name__}, and a key is made of {_KINDS}: "
-            f"name a part of it, as in {{{name.partition('.')[0]}.id}}, or leave it out by "
-            f"ignore=[{name.partition('.')[0]!r}]"
+            f"name a part of it, as in {{{name.partition('.')[0]}.id}}, or pass a str that "
+            f"identifies it. If it does not change the result, ignore=[{name.partition('.')[0]!r}]"
         )
     return _ENCODED.sub(lambda found: quote(found[0], safe=""), str(value))
 
@@ -211,6 +212,7 @@ class Cached(Generic[P, R]):
         self._is_class_method = in_class and [each.name for each in parameters[:1]] == ["cls"]
         self._tag_only = spec.tag_only_fields()
         self._logged: set[str] = set()
+        self._may_inject = bool(spec.ignore - _RECEIVERS) and is_decorated(function)
         bound = bound_values(function)
         _check_arguments(self._name, self._signature, bound, spec)
         self._bound = {name: bound[name] for name in bound.keys() & _RECEIVERS}
@@ -247,7 +249,7 @@ class Cached(Generic[P, R]):
                 "the event loop. In `def` code, use cache.cached of dss.client.sync.connect()"
             )
         given = (*self._receiver, *args)
-        arguments = self._arguments(self._signature.bind(*given, **kwargs))
+        arguments = self._arguments(self._bind(given, kwargs))
         whole_key = self._spec.key.fill(arguments, key_text)
         key = fitting_key(whole_key)
         digest = self._digest(arguments, is_shortened=key != whole_key)
@@ -303,6 +305,29 @@ class Cached(Generic[P, R]):
         a `def` handler, it blocks instead.
         """
         return self._delete(self.key(*args, **kwargs))
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
+        """Match a call with the parameters. An inner decorator may supply the ignored ones."""
+        if not self._may_inject:
+            return self._signature.bind(*args, **kwargs)
+        bound = self._signature.bind_partial(*args, **kwargs)
+        parameters = list(self._signature.parameters.values())
+        has_room = any(
+            each.name not in bound.arguments
+            for each in parameters[len(args) :]
+            if each.kind < each.VAR_POSITIONAL
+        )
+        for parameter, value in zip(parameters, args if has_room else (), strict=False):
+            is_ignored = parameter.name in self._spec.ignore - _RECEIVERS
+            if is_ignored and annotated_class_name(self._function, parameter) not in map(
+                class_name, type(value).__mro__
+            ):
+                raise Invalid(
+                    f"{self._name}: a decorator may supply the ignored {parameter.name!r}, so the "
+                    "key cannot be built from positional arguments. Pass them by keyword, or put "
+                    "that decorator above the one that caches"
+                )
+        return bound
 
     def _arguments(self, bound: inspect.BoundArguments) -> Mapping[str, Any]:
         bound.apply_defaults()

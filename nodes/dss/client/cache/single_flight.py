@@ -22,12 +22,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
 from dss.base.limits import WAIT_MS_MAX
 from dss.client.affinity import to_io_thread
 from dss.client.cache.requests import OUTAGE_ERRORS, CacheRequests
+from dss.client.cache.trailers import hints_in
 from dss.client.cache.values import (
     Entry,
     TypeMismatch,
@@ -169,7 +171,9 @@ class LoadOptions(NamedTuple):
                     self.variant.on_conflict()
                 raise TypeMismatch("it was not loaded for these arguments")
         kind = None if self.none_ttl_ms != 0 and is_none(body) else self.type
-        return await decoded(entry_of, kind, body)
+        if kind is None and hints_in(body["value"]):
+            kind = Any  # A newer version of the function may have stored a date, for example.
+        return await decoded(partial(entry_of, is_load=True), kind, body)
 
     def value_after(self, error: BaseException, old: Entry | None) -> Any:
         """Return the stale value to serve after a failed load, or else raise the load's error."""

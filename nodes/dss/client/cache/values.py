@@ -151,8 +151,12 @@ def _warn(message: str) -> None:
     _log.warning("%s", message)
 
 
-def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
-    """Decode a stored value, to `type` if that is given, or raise TypeMismatch."""
+def value_of(data: bytes, content_type: str, type: Any = None, *, is_load: bool = False) -> Any:
+    """Decode a stored value, to `type` if that is given, or raise TypeMismatch.
+
+    Args:
+        is_load: the value stands for a function's result. Otherwise `dict` requests its JSON.
+    """
     if type is None:  # the common cases first
         if content_type == _JSON:
             return msgspec.json.decode(data)
@@ -169,10 +173,8 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         return plain
     try:
         if kind == _JSON:
-            hints = hints_in(data)
-            if hints and "refusal" in hints and not has_named_fields(type):
-                hints = None  # The JSON is right, and this reader expects no more.
-            return codec.decode(data, hints, type)
+            wants_json = not is_load and declared_by(type).has_any and is_plain_type(type)
+            return codec.decode(data, None if wants_json else hints_in(data), type)
         # Not strict: a counter that `incr` created is text, and may be read as an int.
         strict = isinstance(plain, bytes)
         if needs_pydantic(type):
@@ -194,11 +196,11 @@ def is_none(body: dict[str, Any]) -> bool:
     return bool(body["value"] == b"null" and body["content_type"].startswith(_JSON))
 
 
-def entry_of(body: dict[str, Any], type: Any = None) -> Entry:
+def entry_of(body: dict[str, Any], type: Any = None, *, is_load: bool = False) -> Entry:
     """Decode a response that has a value into an Entry, or raise TypeMismatch."""
     ttl_ms = body.get("ttl_ms")
     return Entry(
-        value_of(body["value"], body["content_type"], type),
+        value_of(body["value"], body["content_type"], type, is_load=is_load),
         f'"{body["version"]}"',
         None if ttl_ms is None else ttl_ms / 1_000,
         body.get("claim", ""),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import islice
 from types import GenericAlias
 from typing import Any, Final, NamedTuple
@@ -14,14 +15,21 @@ import msgspec
 from dss.client import pydantic_models
 from dss.client.json_text import is_plain, json_text, unchecked_json
 from dss.client.typed_values import versions
-from dss.client.typed_values.comparison import Altered, Comparison
-from dss.client.typed_values.conversion import convert, from_json, is_plain_type, needs_pydantic
+from dss.client.typed_values.comparison import Altered, Comparison, Unnamed
+from dss.client.typed_values.conversion import (
+    convert,
+    from_json,
+    has_serializer,
+    is_plain_type,
+    needs_pydantic,
+)
 from dss.client.typed_values.layouts import Layout, describe, rebuild
 from dss.client.typed_values.reflection import (
     SETS,
     declared_by,
     has_named_fields,
     is_record,
+    nested_declarations,
     parts_of,
 )
 from dss.client.typed_values.unset_fields import Unset, drop_unset, find_unset, mark_unset
@@ -39,6 +47,8 @@ class Hints(msgspec.Struct, omit_defaults=True):
     unions: versions.Unions = {}
     digest: str = ""
     """Identifies the sender's annotation. A receiver with the same one need not check the value."""
+    is_typed: bool = True
+    """False if the sender had no annotation, as in `cache.set`."""
     refusal: str = ""
     """Why the JSON does not restore the value, if it was stored all the same."""
 
@@ -63,7 +73,10 @@ def _as_mismatch() -> Iterator[None]:
         yield
     except (msgspec.MsgspecError, Altered) as error:
         raise Mismatch(str(error)) from None
-    except Exception as error:  # A validator may raise anything, and so may forged hints.
+    except (
+        Exception,
+        SystemExit,
+    ) as error:  # A validator may raise anything, and so may forged hints.
         raise Mismatch(f"decoding it raises {type(error).__name__}: {error}") from error
 
 
@@ -82,17 +95,26 @@ def decode(data: Any, hints: Any, kind: Any) -> Any:
         return _restore(data, hints, kind)
     value = _restore(data, hints, kind)
     data = msgspec.json.decode(data if isinstance(data, bytes) else unchecked_json(data))  # a copy
-    if problem := versions.changed_class(hints.classes, hints.unions, value, kind):
-        # This annotation may have the class, but prefer another member of a union.
-        with suppress(msgspec.ValidationError):
-            layout = versions.layout_of(hints.classes, data)
-            value = _restore(data, Hints(hints.unset, layout), kind)
-        if versions.changed_class(hints.classes, hints.unions, value, kind):
-            raise msgspec.ValidationError(problem)
+    changed_class = partial(
+        versions.changed_class, hints.classes, hints.unions, is_typed=hints.is_typed
+    )
+    problem = changed_class(value, kind)
+    # A union may have the sender's class, but prefer another. Text that was not counted is a str.
+    if problem or (hints.digest and hints.layout is None and _has_text_in_union(kind)):
+        with suppress(Exception):  # The first copy may be right, or else `problem` explains more.
+            value = _restore(
+                data, Hints(hints.unset, versions.layout_of(hints.classes, data)), kind
+            )
+        if again := changed_class(value, kind):
+            raise msgspec.ValidationError(problem or again)
     if has_named_fields(kind):  # Validation ignores unknown fields.
         drop_unset(data, hints.unset or Unset())
         Comparison(data, value, kind, is_json=True)
     return value
+
+
+def _has_text_in_union(kind: Any) -> bool:
+    return any(each.has_union and str in each.classes for each in nested_declarations(kind))
 
 
 def _restore(data: Any, hints: Hints, kind: Any) -> Any:
@@ -113,14 +135,20 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
         Altered: the value would arrive changed.
         TypeError, ValueError: the value has no JSON form.
     """
+    if has_serializer(kind) and needs_pydantic(kind) and not is_plain(value):
+        return _encode_by_type(value, kind, TypeError(f"{subject} has no JSON form"))
     try:
         data = msgspec.json.decode(json_text(value, subject))
     except TypeError as error:
         return _encode_by_type(value, kind, error)
-    if is_plain_type(kind) and is_plain(value) and data == value == decode(data, None, kind):
-        return Encoded(data)
+    if not needs_pydantic(kind) and is_plain(value) and data == value:
+        with _as_mismatch():
+            if convert(data, kind) == value:
+                return Encoded(
+                    data, Hints(digest=versions.digest_of(kind)) if has_named_fields(kind) else None
+                )
     try:
-        return _verified(value, data, kind)
+        return _verified(value, data, kind, is_final=not needs_pydantic(kind))
     except Mismatch as error:
         if not needs_pydantic(kind):
             raise
@@ -160,6 +188,8 @@ def _verified(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> En
             with _as_mismatch():
                 received = _restore(data, Hints(unset, layout), kind)
             comparison = Comparison(value, received, kind, is_final=is_final)
+        except Unnamed:
+            raise
         except (Altered, Mismatch) as error:
             if failure is None or isinstance(error, Altered):
                 failure = error
@@ -171,8 +201,10 @@ def _verified(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> En
         assert failure is not None
         raise failure
     comparison, layout = min(candidates, key=lambda candidate: candidate[0].conversions)
+    if comparison.has_dropped:
+        return encode(comparison.received, kind)
     classes, unions = versions.classes_in(comparison.received, kind)
-    if not classes and unset is None and layout is None:
+    if not classes and layout is None and not has_named_fields(kind):
         return Encoded(data)
     # A layout can name a subclass, whose fields are not part of the annotation's digest.
     digest = versions.digest_of(kind) if layout is None else ""
@@ -183,10 +215,12 @@ def encode_untyped(value: Any) -> tuple[bytes, Hints | None]:
     """Return the JSON text and the hints of a value whose reader will choose the type."""
     text = json_text(value, "value", text_forms=True)
     records: dict[type, list[Any]] = defaultdict(list)
-    for record in _outermost_records(value):
+    for record in outermost_records(value):
         records[type(record)].append(record)
     if not records:
         return text, None
+    if any(map(has_serializer, records)):
+        text = json_text(pydantic_models.dump_as(value, Any), "value")
     hints = None
     try:
         for kind, instances in records.items():
@@ -200,16 +234,18 @@ def encode_untyped(value: Any) -> tuple[bytes, Hints | None]:
     except Altered as error:
         return text, Hints(refusal=str(error))  # The JSON is still right for a reader of JSON.
     hints = hints or Hints(find_unset(value))
-    hints.classes, hints.unions = versions.classes_in(value, Any, only_records=True)
+    hints.classes, hints.unions = versions.classes_in(value, Any)
+    hints.is_typed = False
     return text, hints
 
 
-def _outermost_records(value: Any) -> Iterator[Any]:
+def outermost_records(value: Any) -> Iterator[Any]:
+    """Yield the records in a value that are not part of another one."""
     if is_record(type(value)):
         yield value
     else:
         for part in value if isinstance(value, SETS) else dict(parts_of(value)).values():
-            yield from _outermost_records(part)
+            yield from outermost_records(part)
 
 
 def is_slow_to_encode(value: Any) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, time
 from typing import Any, Final, NamedTuple
 
 from dss.client.pydantic_models import is_model, is_secret
@@ -32,10 +32,9 @@ from dss.client.typed_values.reflection import (
     state_outside_fields,
 )
 from dss.client.typed_values.subclasses import unnamed_base
+from dss.client.typed_values.table_rows import is_table
 
 _SETTINGS: Final[Mapping[type, str]] = {defaultdict: "default_factory", deque: "maxlen"}
-_OBJECT_DEPTH_MAX: Final = 3
-"""How many levels of objects without `__eq__` are compared. They may refer to each other."""
 _COLLECTIONS: Final = SEQUENCES + SETS
 _BYTES: Final = (bytes, bytearray, memoryview)
 
@@ -46,6 +45,10 @@ class Altered(TypeError):
 
 class Unusable(Altered):
     """The sender cannot use the value in place of its copy either."""
+
+
+class Unnamed(Altered):
+    """A subclass has fields that the annotation does not name."""
 
 
 class _Place(NamedTuple):
@@ -78,6 +81,8 @@ class Comparison:
     ) -> None:
         self._is_json = is_json
         self.received = received
+        self.has_dropped = False
+        """True if the copy has rightly omitted a field, which must then not be sent."""
         self.conversions = 0
         """How many parts have arrived with another type or length."""
         self._compare(sent, received, _Place("$", kind, is_final))
@@ -88,8 +93,8 @@ class Comparison:
             return
         if isinstance(sent, Iterator):
             raise Unusable(f"`{place.path}` is an iterator, which encoding uses up: use a list")
-        if is_record(kind) and (base := unnamed_base(kind, place.annotation)):
-            raise Altered(
+        if is_record(kind) and (base := unnamed_base(sent, place.annotation, type(received))):
+            raise Unnamed(
                 f"`{place.path}` is a {kind.__name__}, which has fields that {base.__name__} "
                 f"lacks: annotate it with {base.__name__} | {kind.__name__}, or with "
                 f"pydantic.SerializeAsAny[{base.__name__}]"
@@ -162,10 +167,17 @@ class Comparison:
                 self._compare(part, copies[name], inner)
             elif not is_input:
                 raise _changed(inner)
-            elif name in getattr(sent, "model_fields_set", parts) and not _ignores(received, name):
+            elif name in _given(sent, parts) and not _ignores(received, name):
                 raise _unknown(place, kind.__name__, name)
-        if is_validated(type(sent)) and is_record(kind):
+            else:
+                self.has_dropped = True
+        if is_record(type(sent)) and is_record(kind):
             _compare_other_state(sent, received, place, is_input)
+
+
+def _given(sent: Any, parts: Mapping[str, Any]) -> Any:
+    """Return the fields that another class must have. A row may be narrowed, as in FastAPI."""
+    return () if is_table(type(sent)) else getattr(sent, "model_fields_set", parts)
 
 
 def _by_name(value: Any, other: type) -> Mapping[str, Any]:
@@ -214,39 +226,38 @@ def _check_conversion(sent: Any, received: Any, place: _Place) -> None:
     expects_base64 = any(hasattr(item, "encoder") for item in declared.metadata)
     if is_decoded and received != sent.encode() and not expects_base64:
         raise Unusable(f"`{place.path}` is a str, and must be bytes: pass text.encode()")
+    is_tuple_member = hasattr(kind, "_fields") and kind in declared.classes  # All look alike.
     if is_record(kind):
         if type(received) is dict and not place.in_model and not declared.covers(sent):
             return
-    elif is_equal(sent, received) or isinstance(sent, Mapping):
+    elif isinstance(sent, Mapping) or (is_equal(sent, received) and not is_tuple_member):
         return
-    is_requested = isinstance(sent, tuple) or declared.covers(received)
-    if isinstance(received, _COLLECTIONS) and is_requested:
+    is_requested = isinstance(sent, tuple) or (declared.covers(received) and not declared.has_any)
+    if isinstance(received, _COLLECTIONS) and is_requested and not is_tuple_member:
         return
     is_untyped = declared.has_any and type(received) in JSON_TYPES
+    is_rounded = kind is int and type(received) is float
     # Base64 text has no use unless it is converted back.
     is_binary = isinstance(sent, _BYTES) and not place.in_model
-    if is_untyped or is_binary or (declared.covers(sent) and kind not in JSON_TYPES):
+    is_input = kind in JSON_TYPES and type(received) is not str
+    if is_untyped or is_binary or is_rounded or (declared.covers(sent) and not is_input):
         raise Altered(
             f"`{place.path}` is a {kind.__name__}, and would arrive as a "
             f"{type(received).__name__}: name its class in the annotation"
         )
 
 
-def is_equal(sent: Any, received: Any, depth: int = _OBJECT_DEPTH_MAX) -> bool:
-    """Compare like `==`, but also handle NaN, arrays, and classes without `__eq__`."""
+def is_equal(sent: Any, received: Any) -> bool:
+    """Compare like `==`, but also handle NaN, arrays and time zones."""
+    if isinstance(sent, time | datetime) and type(sent) is type(received):
+        # `==` is False in the hour that repeats, and True for a time that has lost its zone.
+        is_same_text = sent.isoformat() == received.isoformat()
+        return is_same_text and (sent.tzinfo is None) == (received.tzinfo is None)
     with suppress(Exception):  # The comparison of two arrays has no truth value.
         if sent == received:
             return True
-    if type(sent) is not type(received) or is_secret(sent) or is_record(type(sent)):
-        return False
-    if isinstance(sent, datetime):  # In the hour that repeats, `==` is False across time zones.
-        return bool(sent.isoformat() == received.isoformat())
-    if not any("__eq__" in vars(base) for base in type(sent).__mro__[:-1]):
-        state = getattr(sent, "__dict__", {})
-        copies = getattr(received, "__dict__", {})
-        pairs = ((part, copies.get(name)) for name, part in state.items())
-        return not depth or all(is_equal(*pair, depth - 1) for pair in pairs)
-    return not isinstance(sent, (*_COLLECTIONS, dict)) and repr(sent) == repr(received)
+    is_opaque = is_secret(sent) or is_record(type(sent)) or isinstance(sent, (*_COLLECTIONS, dict))
+    return type(sent) is type(received) and not is_opaque and repr(sent) == repr(received)
 
 
 def _aligned(sent: Any, received: Any) -> tuple[list[Any], list[Any]]:
@@ -260,7 +271,8 @@ def _aligned(sent: Any, received: Any) -> tuple[list[Any], list[Any]]:
 
 
 def _unknown(place: _Place, owner: str, key: Any) -> Altered:
-    return Unusable(f"`{place.path}`: {owner} has no field {key!r:.60}")
+    advice = 'If that value may be dropped, use a model with extra="ignore"'
+    return Unusable(f"`{place.path}`: {owner} has no field {key!r:.60}. {advice}")
 
 
 def _masked(place: _Place) -> Altered:

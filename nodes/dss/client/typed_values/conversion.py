@@ -63,7 +63,19 @@ def needs_pydantic(kind: Any) -> bool:
 @cached_by_type
 def is_plain_type(kind: Any) -> bool:
     """Return True for a type such as `dict[str, date]`, whose values run no application's code."""
-    return not (has_named_fields(kind) or needs_pydantic(kind))
+    bases = (base for cls in declared_by(kind).classes for base in cls.__mro__)
+    has_hook = any("_missing_" in vars(base) and base.__module__ != "enum" for base in bases)
+    return not (has_hook or has_named_fields(kind) or needs_pydantic(kind))
+
+
+@cached_by_type
+def has_serializer(kind: Any) -> bool:
+    """Return True if a type has serializers that msgspec would ignore, unlike those of a model."""
+    return not is_model(kind) and any(
+        any(type(item).__name__.endswith("Serializer") for item in declared.metadata)
+        or any(is_validated(cls) and not is_model(cls) for cls in declared.classes)
+        for declared in nested_declarations(kind)
+    )
 
 
 def _is_beyond_msgspec(declared: Declared) -> bool:

@@ -74,7 +74,7 @@ _KEEP: Final = Layout()
 def describe(value: Any, data: Any) -> Layout:
     """Return the layout that rebuilds `value` from `data`, the JSON at the value's position.
 
-    A serializer may hide a value on purpose, so the layout adds only precision to `data`.
+    A serializer may hide a value on purpose, so the layout adds at most microseconds to `data`.
     """
     kind = type(value)
     if is_record(kind):
@@ -96,16 +96,16 @@ def describe(value: Any, data: Any) -> Layout:
 
 
 def _is_spelled_by(value: Any, data: Any) -> bool:
-    """Return True if `data` is not a value's usual JSON, but lacks at most some precision.
+    """Return True if `data` is not a value's usual JSON, but lacks at most part of a second.
 
-    A dict's key is text, a model writes bytes as UTF-8, and a serializer may round.
+    A dict's key is text, a model writes bytes as UTF-8, and a serializer may omit microseconds.
     """
     if isinstance(value, bytes):
         return bool(data == value.decode(errors="replace"))
     if type(value) in (int, float, Decimal, datetime) and data != msgspec.to_builtins(value):
         with suppress(msgspec.ValidationError, TypeError):
             gap = abs(value - msgspec.convert(data, type(value), strict=False))
-            return bool(gap < (timedelta(seconds=1) if type(value) is datetime else 1))
+            return bool(gap < timedelta(seconds=1) if type(value) is datetime else gap == 0)
     return False
 
 

@@ -7,7 +7,7 @@ import inspect
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum
-from types import UnionType
+from types import NoneType, UnionType
 from typing import (
     Annotated,
     Any,
@@ -15,6 +15,7 @@ from typing import (
     Literal,
     NamedTuple,
     TypeVar,
+    Union,
     get_args,
     get_origin,
     get_type_hints,
@@ -40,6 +41,8 @@ class Declared(NamedTuple):
     """The further arguments of `Annotated`."""
     has_any: bool
     """True if a part may have any type, as in `dict[str, Any]` or a bare `list`."""
+    has_union: bool
+    """True if a part may have one of several types, not counting None."""
 
     def covers(self, value: Any) -> bool:
         """Return True if the value is an instance of one of the classes."""
@@ -52,7 +55,7 @@ def declared_by(annotation: Any) -> Declared:
     """Return the classes and the metadata in an annotation."""
     classes: list[type] = []
     metadata: list[Any] = []
-    has_any = False
+    has_any = has_union = False
     pending = [annotation]
     aliases = []
     while pending:
@@ -69,6 +72,9 @@ def declared_by(annotation: Any) -> Declared:
         elif origin is not None:
             pending += arguments
             has_any |= not arguments
+            has_union |= origin in (Union, UnionType) and len(arguments) > 1 + (
+                NoneType in arguments
+            )
             if not isinstance(origin, type):
                 pending.append(origin)  # It may be a generic alias.
             elif origin is not UnionType:
@@ -85,7 +91,7 @@ def declared_by(annotation: Any) -> Declared:
         elif part not in aliases:  # A `type` statement may be recursive.
             aliases.append(part)
             pending.append(getattr(part, "__supertype__", None) or getattr(part, "__value__", None))
-    return Declared(tuple(classes), tuple(metadata), has_any)
+    return Declared(tuple(classes), tuple(metadata), has_any, has_union)
 
 
 @cached_by_type
@@ -134,7 +140,7 @@ def field_types(kind: Any) -> Mapping[str, Any]:
         return {name: field.rebuild_annotation() for name, field in field_infos(kind).items()}
     try:
         return get_type_hints(kind, include_extras=True)
-    except (NameError, TypeError):
+    except (NameError, TypeError, AttributeError):
         return {}
 
 
@@ -175,12 +181,12 @@ def fields_of(record: Any) -> dict[str, Any]:
 
 
 def state_outside_fields(record: Any) -> dict[str, Any]:
-    """Return a model's other attributes, such as private ones and loaded relationships.
+    """Return a record's other attributes, such as private ones and loaded relationships.
 
     Attributes that are empty, or that their class computes again, are omitted.
     """
     kind = type(record)
-    infos = field_infos(kind)
+    infos = keys_by_field(kind)
     private = getattr(record, "__pydantic_private__", None) or {}
     return private | {
         name: part

@@ -14,11 +14,18 @@ from dss.client.typed_values.reflection import (
 )
 
 
-def unnamed_base(kind: type, annotation: Any) -> type | None:
-    """Return the annotation's base class of a record class, if that base lacks some fields."""
+def unnamed_base(record: Any, annotation: Any, received: type | None = None) -> type | None:
+    """Return the base class of a record that the annotation has, if it lacks some of its fields.
+
+    Args:
+        received: the class to which the record's JSON was converted. An annotation such as
+            `tuple[Base, Subclass]` allows only that one at the record's position.
+    """
     declared = declared_by(annotation)
-    base = next((cls for cls in kind.__mro__ if cls in declared.classes and is_record(cls)), kind)
-    if base is kind or keys_by_field(kind).keys() <= keys_by_field(base).keys():
+    kind = type(record)
+    named = (received,) if received in kind.__mro__[1:] else declared.classes
+    base = next((cls for cls in kind.__mro__ if cls in named and is_record(cls)), kind)
+    if base is kind or fields_of(record).keys() <= keys_by_field(base).keys():
         return None
     if any(type(item).__name__ == "SerializeAsAny" for item in declared.metadata):
         return None
@@ -34,7 +41,7 @@ def narrowed(value: Any, annotation: Any) -> Any:
         return kind(narrowed(item, annotation) for item in value)
     if not is_record(kind):
         return value
-    base = unnamed_base(kind, annotation) or kind
+    base = unnamed_base(value, annotation) or kind
     types = field_types(base)
     fields = fields_of(value)
     kept = {

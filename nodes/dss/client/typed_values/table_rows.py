@@ -14,7 +14,7 @@ def with_typed_rows(value: Any, kind: Any) -> Any:
     if "sqlmodel" in sys.modules and _has_tables(kind):
         parts = [value]
         for part in parts:  # The list grows during the loop.
-            if _is_table(type(part)):
+            if is_table(type(part)):
                 vars(part).update(validate_objects(fields_of(part), _schema_of(type(part))))
             parts += (inner for _, inner in parts_of(part))
     return value
@@ -22,23 +22,24 @@ def with_typed_rows(value: Any, kind: Any) -> Any:
 
 def has_unloaded_relationships(value: Any) -> bool:
     """Return True for a row that would load a relationship from its database on access."""
-    state = getattr(value, "_sa_instance_state", None) if _is_table(type(value)) else None
+    state = getattr(value, "_sa_instance_state", None) if is_table(type(value)) else None
     return bool(state and state.has_identity and state.unloaded)
 
 
 def detach(row: Any) -> None:
     """Make a row's relationships raise on access. Those of a new row would be empty."""
-    if _is_table(type(row)):
+    if is_table(type(row)):
         sys.modules["sqlalchemy.orm"].make_transient_to_detached(row)
 
 
-def _is_table(kind: type) -> bool:
+def is_table(kind: type) -> bool:
+    """Return True for a class with `table=True`."""
     return is_model(kind) and hasattr(kind, "__table__")
 
 
 @cached_by_type
 def _has_tables(kind: Any) -> bool:
-    return any(_is_table(cls) for each in nested_declarations(kind) for cls in each.classes)
+    return any(is_table(cls) for each in nested_declarations(kind) for cls in each.classes)
 
 
 @cached_by_type

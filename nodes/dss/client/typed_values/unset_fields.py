@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from dss.client.pydantic_models import is_model
-from dss.client.typed_values.reflection import SEQUENCES, field_infos, parts_of
-from dss.client.typed_values.table_rows import detach, has_unloaded_relationships
+from dss.client.typed_values.reflection import SEQUENCES, field_infos, is_record, parts_of
+from dss.client.typed_values.table_rows import detach, has_unloaded_relationships, is_table
 
 
 class Unset(msgspec.Struct, omit_defaults=True):
@@ -48,7 +48,9 @@ def _has_default(model: Any, name: str) -> bool:
     part = vars(model).get(name)
     if info.default_factory is None:
         return type(part) is type(info.default) and part == info.default
-    return info.default_factory not in (list, dict, set) or not part
+    if isinstance(part, list | dict | set) or is_record(type(part)):
+        return bool(part == info.get_default(call_default_factory=True, validated_data=vars(model)))
+    return not is_table(type(model))  # A row's value comes from its database.
 
 
 def _run_length_encoded(items: dict[str, Unset]) -> dict[str, Unset]:

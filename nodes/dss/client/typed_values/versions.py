@@ -16,7 +16,6 @@ from dss.client.pydantic_models import cached_by_type
 from dss.client.typed_values.layouts import Layout
 from dss.client.typed_values.reflection import (
     JSON_TYPES,
-    SCALARS,
     SEQUENCES,
     SETS,
     declared_by,
@@ -39,89 +38,97 @@ _RECORD: Final = "+"
 _ENUM: Final = "#"
 """These start the names of the application's own classes, which it can rename."""
 _JSON: Final = ""
+_KEYS: Final = ".keys()"
 _ADDRESS: Final = re.compile("0x[0-9a-f]+")
 
 
 @cached_by_type
 def digest_of(kind: Any) -> str:
-    """Return a digest of an annotation and the fields of its classes."""
-    parts: list[tuple[type, Any]] = [
-        (cls, [*field_types(cls).items(), *keys_by_field(cls).values()] if is_record(cls) else ())
+    """Return a digest of an annotation, and of the fields and members of its classes."""
+    parts = [
+        (_name(cls), field_types(cls), is_record(cls) and keys_by_field(cls))
+        if not issubclass(cls, Enum)
+        else list(cls)
         for declared in nested_declarations(kind)
         for cls in declared.classes
     ]
-    parts += [(cls, [*field_types(cls)]) for cls, _ in parts if hasattr(cls, "__total__")]
     return blake2b(_ADDRESS.sub("", repr((kind, parts))).encode(), digest_size=6).hexdigest()
 
 
-def classes_in(value: Any, kind: Any, *, only_records: bool = False) -> tuple[Classes, Unions]:
+def classes_in(value: Any, kind: Any) -> tuple[Classes, Unions]:
     """Return the sender's hints about the classes of a value."""
     counted, unions = _count(value, kind)
-    classes: Classes = {}
-    for path, counts in counted.items():
-        for name, count in counts.items():
-            if name.startswith(_RECORD) if only_records else name != _JSON:
-                classes.setdefault(path, {})[name] = count
+    for counts in counted.values():
+        counts.pop(_JSON, None)
+    classes = {path: counts for path, counts in counted.items() if counts}
     return classes, {path: unions[path] for path in classes if unions[path]}
 
 
-def _count(value: Any, kind: Any) -> tuple[Classes, Unions]:
+def _count(value: Any, kind: Any, *, counts_all: bool = False) -> tuple[Classes, Unions]:
     classes: Classes = {}
     unions: Unions = {}
-    pending = [("$", value, kind)]
-    for path, part, annotation in pending:  # The list grows during the loop.
+    pending = [("$", value, declared_by(kind))]
+    for path, part, declared in pending:  # The list grows during the loop.
         cls: Any = type(part)
         if path not in classes:
             classes[path] = {}
-            unions[path] = _members(annotation)
-        name = name_of(cls) if cls is int and path.endswith(".keys()") else _name(cls)
+            unions[path] = _members(declared.classes) if declared.has_union else []
+        # JSON does not show that a key is a number, or that text is no other member of a union.
+        is_ambiguous = cls is int if path.endswith(_KEYS) else declared.has_union or counts_all
+        name = name_of(cls) if is_ambiguous and cls in (int, str) else _name(cls)
         classes[path][name] = classes[path].get(name, 0) + 1
-        if cls in SCALARS:
-            continue
         if is_record(cls):
             types = field_types(cls)
             pending += (
-                (f"{path}.{field}", inner, types.get(field, Any))
+                (f"{path}.{field}", inner, declared_by(types.get(field, Any)))
                 for field, inner in fields_of(part).items()
                 if not is_excluded(cls, field)
             )
+        elif isinstance(part, Enum) and isinstance(part.value, int):  # `auto` renumbers members.
+            classes.setdefault(f"{path}.name", {})[part.name or ""] = 1
+            unions[f"{path}.name"] = []
         elif isinstance(part, Mapping):
-            pending += ((f"{path}.keys()", key, annotation) for key in part)
-            pending += ((f"{path}.*", item, annotation) for item in part.values())
+            pending += ((path + _KEYS, key, declared) for key in part)
+            pending += ((f"{path}.*", item, declared) for item in part.values())
         elif isinstance(part, SEQUENCES + SETS):
-            pending += ((f"{path}[]", item, annotation) for item in part)
+            pending += ((f"{path}[]", item, declared) for item in part)
     return classes, unions
 
 
 @cached_by_type
-def _name(cls: type) -> str:
-    if cls in JSON_TYPES or issubclass(cls, tuple):
+def _name(cls: Any) -> str:
+    config = getattr(cls, "__struct_config__", None)
+    if hasattr(cls, "_fields") or (config and (config.array_like or config.omit_defaults)):
+        # The JSON means something else if the order of the fields or a default changes.
+        defaults = getattr(cls, "__struct_defaults__", "")
+        return _ADDRESS.sub("", f"{cls.__name__}{list(cls.__match_args__)}{defaults}")
+    if cls in JSON_TYPES or cls is tuple:
         return _JSON
     prefix = _RECORD if is_record(cls) else _ENUM if issubclass(cls, Enum) else ""
     return prefix + name_of(generic_origin(cls))
 
 
-@cached_by_type
-def _members(annotation: Any) -> list[str]:
-    names = set(map(_name, declared_by(annotation).classes))
-    own = sorted(name for name in names if name.startswith((_RECORD, _ENUM)))
+def _members(classes: tuple[type, ...]) -> list[str]:
+    own = sorted(name for name in set(map(_name, classes)) if name.startswith((_RECORD, _ENUM)))
     return own if len(own) > 1 else []
 
 
-def changed_class(sent: Classes, sent_unions: Unions, value: Any, kind: Any) -> str | None:
-    """Describe a part of a decoded value whose class is not the sender's, if there is one."""
-    found, unions = _count(value, kind) if sent else ({}, {})
-    plain_paths: tuple[str, ...] = ()
-    """The records that the receiver reads as JSON."""
-    for path, sent_counts in sent.items():
-        counts = found.get(path, {})
-        theirs = sent_unions.get(path, [])
-        if not counts and not path.startswith(plain_paths):
-            continue  # The receiver lacks a field. `Comparison` decides whether it may.
-        for name, count in sent_counts.items():
-            if name.startswith(_RECORD) and not theirs and counts.keys() <= {_JSON}:
-                plain_paths += (f"{path}.",)
-            elif not any(
+def changed_class(
+    sent: Classes, sent_unions: Unions, value: Any, kind: Any, *, is_typed: bool
+) -> str | None:
+    """Describe a part of a decoded value whose class is not the sender's, if there is one.
+
+    Args:
+        is_typed: False after `cache.set`. The reader's type then applies, except among unions.
+    """
+    found, unions = _count(value, kind, counts_all=True) if sent else ({}, {})
+    for path in sent.keys() & found.keys():  # `Comparison` decides about the other paths.
+        counts = found[path]
+        for name, count in sent[path].items():
+            if not (is_typed or unions[path]):
+                continue
+            theirs = sent_unions.get(path, [])
+            if not any(
                 number == count and _is_same_class(name, other, theirs, unions[path])
                 for other, number in counts.items()
             ):
@@ -133,10 +140,9 @@ def _is_same_class(sent: str, found: str, theirs: list[str], ours: list[str]) ->
     """Compare two names, given the members of the sender's and the receiver's union."""
     if sent == found or not (sent.startswith((_RECORD, _ENUM)) and found.startswith(sent[0])):
         return sent == found
-    if not theirs and not ours:
-        return True  # Neither side has a choice, so the class has been renamed.
-    # The module may differ: a script's classes are in `__main__`.
-    return _short(sent) == _short(found) and found not in theirs and sent not in ours
+    if _short(sent) == _short(found):  # The module may differ: a script's is `__main__`.
+        return found not in theirs and sent not in ours
+    return not (theirs or ours)  # Neither side has a choice, so the class has been renamed.
 
 
 def _short(name: str) -> str:
@@ -145,14 +151,13 @@ def _short(name: str) -> str:
 
 def layout_of(classes: Classes, data: Any, path: str = "$") -> Layout:
     """Return a layout that names the sender's class at each path that has only one."""
-    names = [name.lstrip(_RECORD + _ENUM) for name in classes.get(path, ())]
-    own = names if len(names) == 1 and data is not None else []
-    if not any(other.startswith((f"{path}.", f"{path}[")) for other in classes):
-        return Layout(own)
+    counts = classes.get(path, {})
+    name = next(iter(counts)) if len(counts) == 1 and data is not None else ""
+    own = [name.lstrip(_RECORD + _ENUM)] if name else []
     if isinstance(data, list):
         return Layout(own, items=[layout_of(classes, item, f"{path}[]") for item in data])
     if not isinstance(data, dict):
         return Layout(own)
-    if own and next(iter(classes[path])).startswith(_RECORD):
+    if name.startswith(_RECORD):
         return Layout(own, fields={k: layout_of(classes, data[k], f"{path}.{k}") for k in data})
     return Layout(entries=[(k, Layout(), layout_of(classes, data[k], f"{path}.*")) for k in data])

@@ -229,8 +229,8 @@ class WorkerBase(Generic[C]):
     def _add_schedule(self, schedule: Schedule) -> None:
         name = schedule.name
         stored = self._schedules.setdefault(name, schedule)  # atomic, because threads may race
-        # A retried task, or the start hook of each child process, repeats its call.
-        if stored is not schedule and not (self._is_running and stored.is_like(schedule)):
+        # A retried task, a second test, or the start hook of each child process repeats its call.
+        if stored is not schedule and not stored.is_like(schedule):
             raise Invalid(f"two schedules are called {name!r}: give one of them another `name`")
         if (start := self._start_schedule) is not None:
             try:

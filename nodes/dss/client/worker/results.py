@@ -46,6 +46,12 @@ class Outcome(msgspec.Struct, frozen=True):
     hints: Any = None
     """What restores the types of `value`, or why they cannot be restored."""
 
+    def __post_init__(self) -> None:
+        # A withheld value is stored with an error, so that no reader takes it for None. The task
+        # has succeeded all the same.
+        if isinstance(self.hints, dict) and "refusal" in self.hints:
+            msgspec.structs.force_setattr(self, "error", None)
+
 
 async def dead_letter_outcome(queue: str, message_id: str, client: Client) -> Outcome | None:
     """Return the failure of a message that is a dead letter, or None if none can be found."""
@@ -88,6 +94,8 @@ def outcome_of(task: TaskBase[..., Any], value: Any) -> msgspec.Raw:
         outcome = {"finished_s": time.time(), "value": data}
         if hints is not None:
             outcome["hints"] = hints
+            if hints.refusal and data is None:
+                outcome["error"] = f"the task ran, but its result was not stored: {hints.refusal}"
         return msgspec.Raw(json_text(outcome, "value"))
 
     try:

@@ -26,7 +26,6 @@ from dss.base.tasks import TaskSet
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
-from dss.client.json_text import is_plain
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer, defer_foreign
 from dss.client.queues.error_groups import leaves_of
@@ -558,7 +557,7 @@ class QueueRunner:
         message = attempt.message
         if (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
-                if task.is_async or is_plain(value):
+                if task.is_async or not task.result_runs_user_code(value):
                     outcome = outcome_of(task, value)
                 else:
                     outcome = await self._in_thread(outcome_of, task, value)

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, get_args
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.client.json_text import is_plain, json_text
-from dss.client.signatures import resolved, signature_of
+from dss.client.json_text import json_text
+from dss.client.signatures import is_decorated, resolved, signature_of
 from dss.client.typed_values import codec
 from dss.client.typed_values.comparison import Altered
 from dss.client.typed_values.conversion import check_type, is_plain_type
@@ -23,6 +23,8 @@ from dss.client.typed_values.reflection import JSON_TYPES, SCALARS, declared_by,
 from dss.client.typed_values.subclasses import narrowed
 
 _SENTINEL: Final = getattr(builtins, "sentinel", ())  # new in Python 3.15
+_ONLY_JSON: Final = codec.Hints(digest="json")
+"""What the lack of hints means: text was sent as a str, and not as another member of a union."""
 _PLAIN_JSON: Final = "If the task expects plain JSON, register it with convert=False"
 
 
@@ -89,6 +91,11 @@ class ArgumentConverter:
         """True if converting the arguments may run validators or serializers."""
         return not all(is_plain_type(each.kind) for each in self._parameters.values())
 
+    @cached_property
+    def result_runs_user_code(self) -> bool:
+        """True if converting the result may run validators or serializers."""
+        return not is_plain_type(self._result.kind)
+
     # --- arguments --------------------------------------------------------------------------
 
     def check(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> _Binding:
@@ -104,7 +111,6 @@ class ArgumentConverter:
 
     def _bind(self, count: int, keywords: tuple[str, ...]) -> _Binding:
         named = dict.fromkeys(keywords)
-        is_certain = True
         try:
             bound = self.signature.bind(*range(count), **named)
         except TypeError:
@@ -113,7 +119,7 @@ class ArgumentConverter:
             outer.bind(*range(count), **named)
             inner = {name: None for name in keywords if name not in outer.parameters}
             bound = self.signature.bind_partial(*range(count), **inner)
-            is_certain = False
+        is_certain = not (is_decorated(self._function) and self._may_be_shifted(bound))
         parameters = []
         by_keyword: dict[str, _Parameter] = {}
         for name, given in bound.arguments.items():
@@ -128,6 +134,20 @@ class ArgumentConverter:
         parameters += (by_keyword.get(name, _Parameter(name)) for name in keywords)
         keys = [f"args.{index}" for index in range(count)] + [f"kwargs.{name}" for name in keywords]
         return _Binding(count, keywords, parameters, keys)
+
+    def _may_be_shifted(self, bound: inspect.BoundArguments) -> bool:
+        """Return True if a decorator may supply the first parameter, and not a later one."""
+        empty = [
+            each
+            for each in self.signature.parameters.values()
+            if each.name not in bound.arguments and each.kind < each.VAR_POSITIONAL
+        ]
+        if not empty:
+            return False
+        # What a decorator supplies, such as a session, usually has no convertible annotation.
+        first = next(iter(self._parameters.values()))
+        required = [self._parameters[each.name] for each in empty if each.default is each.empty]
+        return first.kind is Any or any(each.kind is not Any for each in required)
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the fields of a call's message.
@@ -144,15 +164,17 @@ class ArgumentConverter:
             kind = parameter.kind
             if type(value) in SCALARS and (kind is Any or kind is type(value)):
                 continue
-            if not parameter.is_certain and (
-                is_plain(value) or not declared_by(kind).covers(value)
-            ):
-                kind = Any
             try:
-                values[index], own_hints = _encode(value, kind, parameter)
+                values[index], own_hints = _encode(value, parameter)
             except (codec.Mismatch, Altered) as error:
                 advice = "" if parameter.is_certain else ". Pass it by keyword"
-                raise self._invalid(parameter, f"{error}{advice}") from None
+                found = f"this {type(value).__name__} is not valid: " * isinstance(
+                    error, codec.Mismatch
+                )
+                raise self._invalid(parameter, f"{found}{error}{advice}") from None
+            except (TypeError, ValueError) as error:
+                error.add_note(f"This is argument {parameter.name!r} of task {self._name!r}.")
+                raise
             if own_hints is not None:
                 hints[binding.hint_keys[index]] = msgspec.to_builtins(own_hints)
         fields: dict[str, Any] = {"task": self._name, "args": values[: len(args)]}
@@ -175,7 +197,7 @@ class ArgumentConverter:
             if own_hints is None and is_json:
                 continue
             try:
-                values[index] = codec.decode(values[index], own_hints, kind)
+                values[index] = _decode(values[index], own_hints, kind)
             except codec.Mismatch as error:
                 raise self._invalid(parameter, str(error)) from None
         return values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True))
@@ -200,21 +222,26 @@ class ArgumentConverter:
         with suppress(Exception):  # Without that, `encode` refuses the subclass.
             value = narrowed(value, kind) if has_named_fields(kind) else value
         try:
-            return _encode(value, kind, self._result)
+            return _encode(value, self._result)
         except (codec.Mismatch, Altered) as error:
-            # The task has succeeded, so only `decode_result` fails. The JSON of an invalid record
-            # could have fields that the annotation does not name, so the reason replaces it.
-            refusal = f"{error!s:.500}"
-            data = refusal if has_named_fields(kind) else msgspec.Raw(json_text(value, "result"))
-            return codec.Encoded(data, codec.Hints(refusal=refusal))
+            # The task has succeeded, so only `decode_result` fails. The JSON of an invalid value
+            # is withheld if it could have fields that the annotation does not name.
+            hints = codec.Hints(refusal=f"{error!s:.500}")
+            if has_named_fields(kind):
+                return codec.Encoded(None, hints)
+            text = json_text(value, "result")
+            is_untyped = declared_by(kind).has_any and not self._result.problem
+            return codec.Encoded(
+                msgspec.Raw(text) if is_untyped or b"{" not in text else None, hints
+            )
 
     def decode_result(self, data: Any, hints: Any, *, convert: bool) -> Any:
         """Return a stored result, or raise Invalid if it cannot arrive as it was returned."""
-        is_withheld = isinstance(hints, dict) and data == hints.get("refusal", ...)
-        if not convert and not is_withheld:
+        if not convert and (data is not None or hints is None):
             return data
+        kind = self._result.kind if convert else Any
         try:
-            return codec.decode(data, hints, self._result.kind if convert else Any)
+            return _decode(data, hints, kind)
         except codec.Mismatch as error:
             raise self._invalid(self._result, f"the task has succeeded, but {error}") from None
 
@@ -223,10 +250,23 @@ class ArgumentConverter:
         return Invalid(f"task {self._name!r}, {subject}: {problem}. {_PLAIN_JSON}")
 
 
-def _encode(value: Any, kind: Any, parameter: _Parameter) -> codec.Encoded:
-    if parameter.problem and not is_plain(value):
-        raise Altered(parameter.problem)
-    return codec.encode(value, kind, parameter.name)
+def _encode(value: Any, parameter: _Parameter) -> codec.Encoded:
+    if parameter.is_certain and not parameter.problem:
+        return codec.encode(value, parameter.kind, parameter.name)
+    try:
+        if any(True for _ in codec.outermost_records(value)):
+            raise Altered("it would arrive as a dict")
+        return codec.encode(value, Any, parameter.name)
+    except TypeError as error:
+        if declared_by(parameter.kind).covers(value):
+            return codec.encode(value, parameter.kind, parameter.name)
+        raise Altered(parameter.problem or str(error)) from None
+
+
+def _decode(data: Any, hints: Any, kind: Any) -> Any:
+    if hints is None and not has_named_fields(kind) and declared_by(kind).has_union:
+        hints = _ONLY_JSON
+    return codec.decode(data, hints, kind)
 
 
 def _without_sentinels(annotation: Any) -> Any:

@@ -11,6 +11,7 @@ from dss.base.error_text import TIMEOUT_REASON_START
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
+from dss.client.json_text import is_plain
 from dss.client.typed_values.codec import Encoded
 from dss.client.worker.task_arguments import ArgumentConverter
 
@@ -103,6 +104,12 @@ class TaskBase(Generic[P, R]):
     def arguments_run_user_code(self) -> bool:
         """True if `body` and `arguments` may run the application's validators or serializers."""
         return self.retry_policy.convert and self._converter.arguments_run_user_code
+
+    def result_runs_user_code(self, value: Any) -> bool:
+        """Return True if encoding a result may run the application's validators or serializers."""
+        return not is_plain(value) or (
+            self.retry_policy.convert and self._converter.result_runs_user_code
+        )
 
     def arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], hints: Any = None

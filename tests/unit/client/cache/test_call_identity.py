@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
-from functools import partial
+from functools import partial, wraps
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -219,3 +219,20 @@ def test_calls_with_one_key__get_their_own_results_which_others_can_read_and_del
         assert "dss-variant" not in body["content_type"]
 
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
+
+
+def test_inner_decorator_supplies_an_ignored_argument__calls_share_no_result(tmp_path):
+    async def orders(session, user: int, page: int = 1) -> str:
+        return f"{user}/{page}"
+
+    @wraps(orders)
+    async def with_session(*args, **kwargs):
+        return await orders("session", *args, **kwargs)
+
+    async def scenario(one, two):
+        cached = one.cache.cached("orders/{user}/{page}", ignore=["session"])(with_session)
+        assert [await cached(user=user, page=2) for user in (1, 9)] == ["1/2", "9/2"]
+        with pytest.raises(Invalid, match="Pass them by keyword"):
+            await cached(1, 2)
+
+    run_with_cache_clients(tmp_path, scenario)

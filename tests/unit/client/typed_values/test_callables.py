@@ -3,6 +3,7 @@
 import json
 from dataclasses import dataclass
 from datetime import date
+from decimal import Decimal
 from functools import partial, wraps
 
 import pytest
@@ -102,3 +103,18 @@ def test_convert_false__keeps_plain_json():
     task = Worker().task("work", convert=False)(close_books)
     body = json.loads(json_text(task.body((Period(DAY), DAY), {})))
     assert task.arguments(body["args"], {})[0] == [{"end": "2030-01-02"}, "2030-01-02"]
+
+
+def test_call_that_also_fits_without_the_supplied_argument__is_not_misconverted():
+    @with_first
+    def pay(session, amount: Decimal, reference: str = ""):
+        return amount, reference
+
+    assert run(pay, 5, "007") == (5, "007")
+    assert run(pay, amount=5) == (Decimal(5), "")
+
+    @with_keyword
+    def refund(amount: Decimal, session):
+        return amount
+
+    assert repr(run(refund, "1.5")) == repr(run(refund, Decimal("1.5"))) == "Decimal('1.5')"

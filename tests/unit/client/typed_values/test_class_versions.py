@@ -5,8 +5,10 @@ Each seed generates an annotation, changes it as a deploy would, and sends value
 
 import dataclasses
 import operator
+from collections import namedtuple
 from datetime import date
 from decimal import Decimal
+from enum import Enum
 from functools import reduce
 from random import Random
 from typing import Any, NamedTuple
@@ -18,6 +20,7 @@ from typed_round_trips import delivered, result_of, sent, stored_result
 
 from dss.client import Invalid
 from dss.client.cache.values import TypeMismatch, stored, value_of
+from helpers.in_process.cache_client import run_with_cache_clients
 
 LEAVES = {"int": (int, 7), "date": (date, date(2030, 1, 2)), "decimal": (Decimal, Decimal("1.5"))}
 CHANGES = ["none", "add field", "add member", "reorder", "move", "retype", "rename"]
@@ -119,7 +122,7 @@ def arrivals(value: Any, sender: Any, receiver: Any) -> list[Any]:
     for read in (
         lambda: delivered(receiver, body),
         lambda: result_of(receiver, outcome),
-        lambda: value_of(*cached, receiver),
+        lambda: value_of(*cached, receiver, is_load=True),
     ):
         try:
             found.append(content(read()))
@@ -175,6 +178,8 @@ Charge, Payout, Refund = map(model, ["Charge", "Payout", "Refund"])
         (Charge | Refund, Refund, Refund(cents=1)),
         (list[Charge], list[Refund | Charge | None], [Charge(cents=1)]),
         (Decimal, str | Decimal, Decimal(12)),
+        (str, Decimal | str, "007"),
+        (list[str], list[bytes | str], ["abcd"]),
         (dict[str, date], dict[str, str | date], {"due": date.min}),
     ],
 )
@@ -196,14 +201,20 @@ Parcel = model("Created", "shipping")
         (Invoice | Parcel, Invoice, Parcel(cents=1)),
         (int | Decimal, int | str, Decimal(12)),
         (Decimal, Any, Decimal(12)),
+        (Decimal | str, Decimal, "007"),
+        (Kind := Enum("Kind", "REFUND CHARGE"), Enum("Kind", "CHARGE"), Kind.REFUND),
+        (Move := namedtuple("Move", "src dst"), namedtuple("Move", "dst src"), Move(1, 2)),
+        (
+            Row := msgspec.defstruct("Row", ["a", ("b", int, 0)], array_like=True),
+            msgspec.defstruct("Row", ["a"], array_like=True),
+            Row(1, 2),
+        ),
         (Dated := model("Dated", due=date), dict, Dated(cents=1, due=date.min)),
         (dict[int, str], dict, {7: "tea"}),
     ],
 )
 def test_receiver_lacks_the_class__the_arguments_are_wrong(sender, receiver, value):
-    with pytest.raises(
-        Invalid, match=type(value).__name__.replace("Dated", "date").replace("dict", "int")
-    ):
+    with pytest.raises(Invalid, match=r"which the annotation lacks|has no class"):
         delivered(receiver, sent(sender, value))
 
 
@@ -229,3 +240,30 @@ def test_unset_field_that_was_changed_in_place__is_not_dropped():
         change(getattr(value, name))
         with pytest.raises(Invalid, match=f"Charge has no field '{name}'"):
             delivered(Charge, sent(new, value))
+
+
+def test_text_field_that_gains_a_union__stays_text():
+    old, new = model("Item", code=str), model("Item", code=Decimal | str)
+    item = old(cents=1, code="007")
+    assert delivered(new, sent(old, item)).code == value_of(*stored(item), new).code == "007"
+    older = model("Item", code=int | str)
+    with pytest.raises(Invalid, match=r"`\$.code` is a str"):
+        delivered(model("Item", code=int), sent(older, older(cents=1, code="007")))
+
+
+def test_nested_default_that_was_changed__is_not_dropped():
+    options = create_model("Options", is_dry_run=(bool, False))
+    new = model("Charge", options=(options, Field(default_factory=options)))
+    value = new(cents=1)
+    assert delivered(Charge, sent(new, value)) == Charge(cents=1)
+    value.options.is_dry_run = True
+    with pytest.raises(Invalid, match="has no field 'options'"):
+        delivered(Charge, sent(new, value))
+
+
+def test_cached_function_without_an_annotation__misses_a_newer_versions_decimal(tmp_path):
+    async def scenario(one, two):
+        await one.cache.get_or_load("total", lambda: Decimal(12), type=Decimal)
+        assert await two.cache.get_or_load("total", lambda: 12) == 12
+
+    run_with_cache_clients(tmp_path, scenario)

@@ -7,7 +7,7 @@ import pytest
 from pydantic import BaseModel, create_model
 from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Field, Relationship, Session, SQLModel, create_engine, select
-from typed_round_trips import delivered, received, sent
+from typed_round_trips import delivered, received, sent, stored_result
 
 from dss.client import Invalid
 from dss.client.cache.values import TypeMismatch, stored, value_of
@@ -108,3 +108,10 @@ def test_worker_lacks_a_column__the_arguments_are_wrong(session):
     session.expunge_all()
     with pytest.raises(Invalid, match="Bill has no field 'scan'"):
         delivered(older, sent(Bill, session.get(Bill, 1)))
+
+
+def test_row_for_a_model_with_fewer_fields__only_those_leave_the_process(session):
+    public = list[create_model("PublicBill", id=int, due=date)]
+    bills = [session.get(Bill, 1)]
+    texts = sent(public, bills), stored_result(public, bills), stored(bills, public)
+    assert ["due" in str(text) and "total" not in str(text) for text in texts] == [True] * 3

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import InitVar, dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from enum import StrEnum
 from ipaddress import IPv4Address
@@ -48,6 +48,7 @@ from dss.client import Invalid, Worker, sync
 from dss.client.cache.trailers import hints_in
 from dss.client.cache.values import TypeMismatch, _warn, stored, value_of
 from dss.client.json_text import json_text
+from dss.client.worker.results import Outcome
 from helpers.in_process.cache_client import run_with_cache_clients
 
 T = TypeVar("T")
@@ -252,12 +253,10 @@ UNCHANGED = {
     "discriminated union": (Annotated[Click | Scroll, Field(discriminator="kind")], Scroll()),
     "date or text": (str | date, date.min),
     "enum or text": (str | Size, Size.SMALL),
+    "path or text": (str | Path, Path("a")),
     "text or path": (Path | str, "a"),
     "standard types in Any": own(model_with(dict[str, Any])(a={"b": (NOON, {Decimal(1)})})),
     "lossy serializer": own(Rounded(at=NOON)),
-    "rounded numbers": own(
-        model_with(list[Annotated[float, PlainSerializer(round)]])(a=[1.25, 2.0])
-    ),
     "lossless serializer beside a subclass": own(Kennel(pet=REX, rooms=["a", "b"])),
     "invalid default": own(model_with(int, None)()),
     "default of another type": own(model_with(Path, "a")()),
@@ -323,6 +322,25 @@ def test_time_in_the_repeated_hour__is_the_same_instant() -> None:
     assert received(annotation, value).a.timestamp() == at.timestamp()
 
 
+Triplet = create_model("Triplet", __base__=Twin, password=(str, "hunter2"))
+Loose = create_model("Loose", __base__=Twin, __cls_kwargs__={"extra": "allow"})
+Span = NamedTuple("Span", [("days", int)])  # noqa: UP014
+Trip = NamedTuple("Trip", [("days", int)])  # noqa: UP014
+
+
+@dataclass
+class Box(Generic[T]):
+    item: T
+
+
+@dataclass
+class Priced:
+    percent: InitVar[int] = 100
+
+    def __post_init__(self, percent: int) -> None:
+        self.gross = percent
+
+
 Doubled = model_with(Annotated[int, AfterValidator(lambda number: 2 * number)])
 REFUSED = {
     "constraint": (PositiveInt, -3, "greater than 0"),
@@ -355,6 +373,19 @@ REFUSED = {
     "set for Any": (dict[str, Any], {"a": {1}}, "is a set"),
     "number as a key for Any": (Any, [{7: "tea"}], r"`\$\[0\].keys\(\)\[0\]` is a int"),
     "unset field in a set": (set[frozen], {frozen()}, "would not keep its set or unset state"),
+    "subclass at its base's position": (
+        tuple[Twin, Triplet],
+        (Triplet(name="a"),) * 2,
+        "is a Triplet",
+    ),
+    "subclass in a generic dataclass": (Box[Twin], Box(Triplet(name="a")), "is a Triplet"),
+    "subclass with extra fields": (Twin, Loose(name="a", password="hunter2"), "is a Loose"),
+    "second of two alike tuples": (Span | Trip, Trip(1), "is a Trip"),
+    "key of another member": (dict[int | str, int], {7: 1}, "is a int"),
+    "large number": (float, 2**53 + 1, "would arrive as a float"),
+    "time with a zone": (time, time(9, tzinfo=ZoneInfo("Europe/Berlin")), "another value"),
+    "attribute of a dataclass": (Priced, Priced(119), r"`\$.gross` is not a field"),
+    "set in a list": (list, [{1}], "is a set"),
     "bytes for Any": (dict[str, Any], {"a": b"tea"}, "is bytes"),
     "bytes for text": (str, b"tea", "bytes"),
     "iterator": (*own(model_with(Iterable[int])(a=[1])), "iterator"),
@@ -373,11 +404,18 @@ def hiding(annotation: Any, substitute: Any) -> Any:
     return model_with(Annotated[annotation, PlainSerializer(lambda _: substitute)])
 
 
+@pydantic.dataclasses.dataclass
+class Login:
+    password: str = Field("", exclude=True)
+
+
 Payer = create_model("Payer", __base__=Pet, a=Masked)
 HIDDEN = {
     "field serializer": own(Masked(card="hunter2")),
     "model serializer": own(Filtered(password="hunter2")),
     "type's serializer": own(model_with(CardNumber)(a="hunter2")),
+    "precision": own(model_with(Annotated[float, PlainSerializer(round)])(a=48.8583)),
+    "field of a pydantic dataclass": (Login, Login("hunter2")),
     "time": own(hiding(datetime, "2030-01-01T00:00:00Z")(a=NOON)),
     "number": own(hiding(float, 0)(a=4242.5)),
     "part of a model": own(hiding(Twin, {"name": ""})(a=Twin(name="hunter2"))),
@@ -579,8 +617,11 @@ def test_result_without_an_annotation__is_refused_unless_the_caller_wants_json()
         result_of(Any, outcome)
     plain = Worker().task("work", convert=False)(print)
     assert plain.decode_result(outcome["value"], outcome["hints"]) == {"total": "12"}
+    assert "hunter2" not in str(stored_result(None, Triplet(name="Tom")))
     outcome = stored_result(Twin, {"name": "Tom", "password": "hunter2"})
     assert "hunter2" not in str(outcome)
+    assert "has no field 'password'" in outcome["error"]  # for readers that know no hints
+    assert msgspec.convert(outcome, Outcome).error is None
     with pytest.raises(Invalid, match="has no field 'password'"):
         plain.decode_result(outcome["value"], outcome["hints"])
 

@@ -101,14 +101,15 @@ def check_runs(cron: Cron, runs: list[str]) -> None:
         ({"args": []}, "missing a required argument"),
         ({"args": "eu"}, "args is a list"),
         ({"catch_up": -1}, "catch_up"),
-        ({"name": "taken"}, "two schedules"),
+        ({"name": "taken", "args": ["us"]}, "two schedules"),
         ({"task": print}, "@worker.task"),
     ],
 )
 def test_invalid_schedule__is_refused_when_it_is_registered(options, message):
     worker = Worker()
     valid = {"task": worker.task("a")(lambda region: None), "cron": "* * * * *", "args": ["eu"]}
-    worker.schedule(**valid, name="taken")
+    for _ in range(2):  # An identical call changes nothing.
+        worker.schedule(**valid, name="taken")
     with pytest.raises(Invalid, match=message):
         worker.schedule(**valid | options)
 

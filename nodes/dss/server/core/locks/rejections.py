@@ -127,7 +127,7 @@ def not_holder(name: str, token: int) -> Result:
         409,
         "not_holder",
         f'lock "{name}": not held by this session and owner with token {token}; it was released, '
-        "or its session ended.",
+        "its session ended, or it was acquired with another owner.",
     )
 
 
