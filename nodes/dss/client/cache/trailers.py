@@ -9,6 +9,7 @@ whitespace. The trailer is therefore a line feed, and then the deflated hints wi
 from __future__ import annotations
 
 import zlib
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -20,6 +21,8 @@ HINTS_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
 
 _TO_BLANKS: Final = bytes.maketrans(b"01", b" \t")
 _TO_BITS: Final = bytes.maketrans(b" \t", b"01")
+_SHORT_BLANKS_MAX: Final = 2_048
+"""The values of one type mostly have the same short trailer, so its hints are remembered."""
 _ENDS: Final = (b" ", b"\t")
 
 
@@ -41,6 +44,10 @@ def hints_in(data: bytes) -> Any:
     if data[-1:] not in _ENDS:
         return None
     blanks = data.rpartition(b"\n")[2]
+    return _parse(blanks) if len(blanks) > _SHORT_BLANKS_MAX else _parse_short(blanks)
+
+
+def _parse(blanks: bytes) -> Any:
     if blanks.strip(b" \t") or len(blanks) % 8:
         return None
     packed = int(blanks.translate(_TO_BITS), 2).to_bytes(len(blanks) // 8)
@@ -49,3 +56,6 @@ def hints_in(data: bytes) -> Any:
         return msgspec.json.decode(text, type=dict)
     except (zlib.error, msgspec.DecodeError, RecursionError):
         return None
+
+
+_parse_short: Final = lru_cache(maxsize=256)(_parse)

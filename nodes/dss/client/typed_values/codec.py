@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from types import GenericAlias
@@ -67,20 +67,6 @@ class Mismatch(Exception):
     """A value or its JSON is not valid for the type."""
 
 
-@contextmanager
-def _as_mismatch() -> Iterator[None]:
-    try:
-        yield
-    except (msgspec.MsgspecError, Altered) as error:
-        raise Mismatch(str(error)) from None
-    except (
-        Exception,
-        SystemExit,
-    ) as error:  # A validator may raise anything, and so may forged hints.
-        raise Mismatch(f"decoding it raises {type(error).__name__}: {error}") from error
-
-
-@_as_mismatch()
 def decode(data: Any, hints: Any, kind: Any) -> Any:
     """Return the value that `encode` was given, or raise Mismatch.
 
@@ -88,7 +74,15 @@ def decode(data: Any, hints: Any, kind: Any) -> Any:
         data: decoded JSON, or the bytes of its text.
         hints: `Hints`, their decoded JSON, or None.
     """
-    hints = _NO_HINTS if hints is None else msgspec.convert(hints, Hints)
+    try:
+        return _decode(data, _NO_HINTS if hints is None else msgspec.convert(hints, Hints), kind)
+    except (msgspec.MsgspecError, Altered) as error:
+        raise Mismatch(str(error)) from None
+    except (Exception, SystemExit) as error:  # A validator may raise anything, as may forged hints.
+        raise Mismatch(f"decoding it raises {type(error).__name__}: {error}") from error
+
+
+def _decode(data: Any, hints: Hints, kind: Any) -> Any:
     if hints.refusal:
         raise msgspec.ValidationError(hints.refusal)
     if hints.digest == versions.digest_of(kind) or (hints is _NO_HINTS and is_plain_type(kind)):
@@ -107,7 +101,7 @@ def decode(data: Any, hints: Any, kind: Any) -> Any:
             )
         if again := changed_class(value, kind):
             raise msgspec.ValidationError(problem or again)
-    if has_named_fields(kind):  # Validation ignores unknown fields.
+    if has_named_fields(kind) and value != data:  # Validation ignores unknown fields.
         drop_unset(data, hints.unset or Unset())
         Comparison(data, value, kind, is_json=True)
     return value
@@ -141,12 +135,13 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
         data = msgspec.json.decode(json_text(value, subject))
     except TypeError as error:
         return _encode_by_type(value, kind, error)
-    if not needs_pydantic(kind) and is_plain(value) and data == value:
-        with _as_mismatch():
-            if convert(data, kind) == value:
-                return Encoded(
-                    data, Hints(digest=versions.digest_of(kind)) if has_named_fields(kind) else None
-                )
+    checked = Hints(digest=versions.digest_of(kind)) if has_named_fields(kind) else None
+    if (
+        not needs_pydantic(kind)
+        and is_plain(value)
+        and data == value == decode(data, checked, kind)
+    ):
+        return Encoded(data, checked)
     try:
         return _verified(value, data, kind, is_final=not needs_pydantic(kind))
     except Mismatch as error:
@@ -185,8 +180,7 @@ def _verified(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> En
     for has_layout in (False, True):
         layout = describe(value, data) if has_layout else None
         try:
-            with _as_mismatch():
-                received = _restore(data, Hints(unset, layout), kind)
+            received = decode(data, Hints(unset, layout, digest=versions.digest_of(kind)), kind)
             comparison = Comparison(value, received, kind, is_final=is_final)
         except Unnamed:
             raise

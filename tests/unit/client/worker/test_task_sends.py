@@ -105,7 +105,7 @@ def test_default__arguments_arrive_with_their_annotated_types() -> None:
         line = Line(Decimal("19.90"), date(2030, 1, 2))
         await bill.send(line, (1,), line.due, stock={1: 2}, vat=Decimal("0.2"))
         with pytest.raises(
-            Invalid, match="argument 'stock': this dict is not valid: Expected `int`, got `str`"
+            Invalid, match=r"argument 'stock': this dict.*Expected `int`, got `str`"
         ):
             await bill.send(line, 1, stock={1: "many"})
         await queue.send({"task": "bill", "args": [7, 7], "kwargs": {"stock": {}}})
