@@ -11,7 +11,7 @@ import msgspec.inspect
 
 from dss.client import pydantic_models
 from dss.client.json_text import unchecked_json
-from dss.client.pydantic_models import cached_by_type, is_model
+from dss.client.pydantic_models import cached_by_type, is_model, mentions_model
 from dss.client.typed_values.reflection import (
     Declared,
     declared_by,
@@ -50,7 +50,7 @@ def check_type(kind: Any) -> None:
 @cached_by_type
 def needs_pydantic(kind: Any) -> bool:
     """Return True if msgspec would refuse the type or ignore its constraints, unlike pydantic."""
-    if any(map(is_model, declared_by(kind).classes)):
+    if mentions_model(kind):
         return True
     parts = nested_declarations(kind)
     if any(isinstance(item, msgspec.Meta) for part in parts for item in part.metadata):

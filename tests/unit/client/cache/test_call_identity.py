@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -188,7 +189,8 @@ def test_subclasses_inherit_a_cached_method__each_gets_its_own_result(tmp_path: 
 
         for kind in (Party, Bank, Party, Bank):
             assert [kind().kind(), kind.table()] == [kind.__name__] * 2
-        assert Bank.table.forget(Bank)
+        # Since Python 3.13, `classmethod` does not bind `forget` to the class.
+        assert Bank.table.forget(*[Bank] * (sys.version_info >= (3, 13)))
 
     run_blocking(tmp_path, scenario)
 
