@@ -90,8 +90,10 @@ class Recorder:
             return value
 
         if isinstance(self.cache, Cache):
-            return await self.cached(key, tags=tags)(load)()
-        return await asyncio.to_thread((await self.cached(key, tags=tags))(lambda: value))
+            return await self.cached(key, tags=tags, ignore=["value"])(load)()
+        return await asyncio.to_thread(
+            (await self.cached(key, tags=tags, ignore=["value"]))(lambda: value)
+        )
 
 
 async def single_values(cache, other, tags):

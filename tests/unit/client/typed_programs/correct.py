@@ -95,11 +95,11 @@ def queues(queue: sync.Queue, settings: dict[str, Any]) -> None:
 
 
 def blocking_worker(worker: sync.Worker) -> None:
-    @worker.task("converted", convert=True, result_ttl=60)
+    @worker.task("converted", result_ttl=60)
     def converted(price: int) -> Item:
         return Item(price)
 
-    @worker.task("plain", result_ttl=60)
+    @worker.task("plain", convert=False, result_ttl=60)
     def plain(price: int) -> Item:
         return Item(price)
 
@@ -115,11 +115,11 @@ def blocking_worker(worker: sync.Worker) -> None:
 
 
 async def asyncio_worker(worker: Worker) -> None:
-    @worker.task("converted", convert=True, result_ttl=60)
+    @worker.task("converted", result_ttl=60)
     async def converted(price: int) -> Item:
         return Item(price)
 
-    @worker.task("plain", result_ttl=60)
+    @worker.task("plain", convert=False, result_ttl=60)
     async def plain(price: int) -> Item:
         return Item(price)
 

@@ -14,7 +14,7 @@ from dss.client.json_text import json_text
 DAY = date(2030, 1, 2)
 
 
-def run(function, *args, **kwargs):
+def call_as_task(function, *args, **kwargs):
     """Send a call as JSON, and return what the function returns in a worker."""
     task = Worker().task("work")(function)
     body = json.loads(json_text(task.body(args, kwargs)))
@@ -70,33 +70,33 @@ def archive(day: date, session: Session):
     ],
 )
 def test_any_callable__gets_its_annotated_types(function):
-    assert run(function, DAY) == run(function, day=DAY) == DAY
+    assert call_as_task(function, DAY) == call_as_task(function, day=DAY) == DAY
 
 
 def test_decorator_with_its_own_keyword__accepts_only_that_one():
-    assert run(archive, DAY, dry_run=True) == DAY
+    assert call_as_task(archive, DAY, dry_run=True) == DAY
     with pytest.raises(Invalid, match="unexpected keyword argument 'dryrun'"):
-        run(archive, DAY, dryrun=True)
+        call_as_task(archive, DAY, dryrun=True)
 
 
 def test_decorator_supplies_the_first_argument__no_annotation_is_misapplied():
     shifted = with_first(close_books)
-    assert run(shifted, day=DAY) == DAY
-    assert run(shifted, 7) == 7
+    assert call_as_task(shifted, day=DAY) == DAY
+    assert call_as_task(shifted, 7) == 7
     with pytest.raises(Invalid, match=r"is a date.*Pass it by keyword"):
-        run(shifted, DAY)
+        call_as_task(shifted, DAY)
 
 
 def test_unusable_annotation__accepts_only_json():
     def work(payload: "Unknown", user: Session = None, day: date = None):  # noqa: F821, RUF013
         return payload, user, day
 
-    assert run(work, {"a": [1]}, 7, None) == ({"a": [1]}, 7, None)
-    assert run(work, None, day=DAY) == (None, None, DAY)
+    assert call_as_task(work, {"a": [1]}, 7, None) == ({"a": [1]}, 7, None)
+    assert call_as_task(work, None, day=DAY) == (None, None, DAY)
     with pytest.raises(Invalid, match=r"'Unknown' is not defined.*top level of the module"):
-        run(work, Period(DAY))
+        call_as_task(work, Period(DAY))
     with pytest.raises(Invalid, match=r"argument 'user': JSON cannot be converted to.*Session"):
-        run(work, None, Session())
+        call_as_task(work, None, Session())
 
 
 def test_convert_false__keeps_plain_json():
@@ -110,11 +110,15 @@ def test_call_that_also_fits_without_the_supplied_argument__is_not_misconverted(
     def pay(session, amount: Decimal, reference: str = ""):
         return amount, reference
 
-    assert run(pay, 5, "007") == (5, "007")
-    assert run(pay, amount=5) == (Decimal(5), "")
+    assert call_as_task(pay, 5, "007") == (5, "007")
+    assert call_as_task(pay, amount=5) == (Decimal(5), "")
 
     @with_keyword
     def refund(amount: Decimal, session):
         return amount
 
-    assert repr(run(refund, "1.5")) == repr(run(refund, Decimal("1.5"))) == "Decimal('1.5')"
+    assert (
+        repr(call_as_task(refund, "1.5"))
+        == repr(call_as_task(refund, Decimal("1.5")))
+        == "Decimal('1.5')"
+    )
