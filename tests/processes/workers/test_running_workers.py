@@ -113,6 +113,8 @@ def start():
 @worker.task("add")
 def add():
     worker.schedule(note.with_options(ttl=60), "* * * * * *", args=["task"], name="task")
+    elsewhere = note.with_options(headers={"by": "child"}, queue="other")
+    worker.schedule(elsewhere, "* * * * * *", args=["other"])
     pathlib.Path("forked").touch()
     while not pathlib.Path("added").exists():
         time.sleep(0.01)
@@ -155,6 +157,7 @@ def test_processes__schedules_outlive_their_child_and_late_tasks_are_refused(
         finally:
             process.terminate()
     assert process.returncode == 0
+    assert client.queue("other").receive(wait=10)[0].headers["by"] == "child"
     refusals = dict(line.split(": ", 1) for line in notes.read_text().splitlines() if ":" in line)
     assert "two schedules are called 'thread'" in refusals.pop("conflict")
     assert refusals.keys() == {"late task", "late hook", "parent's task"}

@@ -12,7 +12,6 @@ import pickle
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
-from copy import copy
 from typing import Any, Final
 
 from dss.base.errors import Indeterminate, Invalid
@@ -103,6 +102,5 @@ class ChildSchedules:
                 f"schedule {name!r}: the worker's parent process sends the runs, and has no task "
                 f"{task_name!r}: register the task before the worker starts"
             )
-        task = copy(self._tasks[task_name])
-        task._options = {**options, "queue": queue}  # noqa: SLF001
+        task = self._tasks[task_name]._copy_with({**options, "queue": queue})  # noqa: SLF001
         return Schedule(name, task, *details)

@@ -65,11 +65,17 @@ class SendableTask(TaskBase[P, R]):
     ) -> None:
         super().__init__(name, function, retry_policy, may_await=may_await)
         self._default = worker
+        self._set_options(options)
+
+    def _set_options(self, options: Mapping[str, Any]) -> None:
         self._options = options
         self._send_options = options
         """The options as the queue gets them, with a `dedup_id` that is specific to this task."""
         if options.get("dedup_id") is not None:
-            self._send_options = {**options, "dedup_id": scoped_dedup_id(options["dedup_id"], name)}
+            self._send_options = {
+                **options,
+                "dedup_id": scoped_dedup_id(options["dedup_id"], self.name),
+            }
 
     @property
     def queue(self) -> str:
@@ -110,8 +116,12 @@ class SendableTask(TaskBase[P, R]):
         return Locator(self._default._outboxes, self.queue, str(row_id), client)
 
     def _in_queue(self, queue: str) -> Self:
+        return self._copy_with({"queue": queue})
+
+    def _copy_with(self, options: Mapping[str, Any]) -> Self:
+        """Return a copy for this package's own sends and lookups, with only these options."""
         task = copy(self)
-        task._options = task._send_options = {"queue": queue}
+        task._set_options(options)
         return task
 
     async def _status_at(self, found: Location, row_id: str, client: Client) -> TaskStatus:
