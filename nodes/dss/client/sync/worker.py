@@ -152,7 +152,9 @@ class Task(SendableTask[P, R]):
     def with_options(self, **options: Unpack[TaskSendKeywords]) -> Self:
         """Return a copy of the task whose `send` uses these options of `Queue.send`."""
         merged = {**self._options, **options}
-        return type(self)(self.name, self.function, self.retry_policy, self._worker, **merged)
+        task = type(self)(self.name, self.function, self.retry_policy, self._worker, **merged)
+        task._converter = self._converter  # It has resolved the annotations, which is slow.
+        return task
 
 
 class ConvertingTask(Task[P, R]):

@@ -167,7 +167,9 @@ class Task(SendableTask[P, R]):
         `headers`. With `queue`, the copy uses another queue.
         """
         merged = {**self._options, **options}
-        return type(self)(self.name, self.function, self.retry_policy, self._worker, **merged)
+        task = type(self)(self.name, self.function, self.retry_policy, self._worker, **merged)
+        task._converter = self._converter  # It has resolved the annotations, which is slow.
+        return task
 
 
 class ConvertingTask(Task[P, R]):
