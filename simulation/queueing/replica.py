@@ -67,17 +67,51 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
     drops = machine.drops, machine._dropped
     clocks = machine._has_wall_clock, machine.unix_clock.offsets
     cancelling = sorted(record.sequence for _, record in machine.cancelling())
-    return msgspec.msgpack.encode((head, clocks, drops, cancelling, queues))
+    marks = [
+        (
+            (backup, mark.began_ms, mark.until_ms, mark.through),
+            [(index.definition, _rows(index.records())) for index in mark.pinned],
+        )
+        for backup, mark in machine.marks.items()
+    ]
+    return msgspec.msgpack.encode((head, clocks, drops, cancelling, marks, queues))
 
 
-class ObservedPartition(ObservedInPieces):
-    """The `Observed` wrapper of a queue partition. Implements `PayloadMachine`.
+class ObservedPayloads(ObservedInPieces):
+    """The `Observed` wrapper of a queue partition. Implements `PayloadMachine`."""
+
+    inner: QueueMachine
+
+    def due_bound_ms(self) -> int | None:
+        return self.inner.due_bound_ms()
+
+    def _state(self, log_ms: int) -> bytes:
+        self.inner.check_invariants()
+        self.inner.shrink()  # A real node does this on a timer.
+        return logical_state(self.inner, log_ms)
+
+    @property
+    def payloads(self) -> PayloadBuffer:
+        return self.inner.payloads
+
+    @property
+    def can_spill(self) -> bool:
+        return self.inner.can_spill
+
+    @property
+    def payload_bytes(self) -> int:
+        return self.inner.payload_bytes
+
+    def live_payloads(self, snapshot: SnapshotData | None = None) -> LivePayloads:
+        return self.inner.live_payloads(snapshot)
+
+
+class ObservedPartition(ObservedPayloads):
+    """Also checks the partition against its reference model.
 
     Args:
         restored: called after a snapshot has replaced the state, with True if it is the leader's.
     """
-
-    inner: QueueMachine
 
     def __init__(
         self,
@@ -102,9 +136,6 @@ class ObservedPartition(ObservedInPieces):
         if is_first and index % BACKUP_EVERY == 0 and self.level >= FLOW_CONTROL_LEVEL:
             self._check_backup(log_ms)
         return results
-
-    def due_bound_ms(self) -> int | None:
-        return self.inner.due_bound_ms()
 
     def _check_backup(self, log_ms: int) -> None:
         """Restore a backup into a separate partition, and check what its limited queues deliver."""
@@ -131,11 +162,6 @@ class ObservedPartition(ObservedInPieces):
             for one in body
         ]
 
-    def _state(self, log_ms: int) -> bytes:
-        self.inner.check_invariants()
-        self.inner.shrink()  # A real node does this on a timer.
-        return logical_state(self.inner, log_ms)
-
     def restore(self, data: SnapshotData) -> None:
         self.inner.restore(data)
         self._restored(False)
@@ -148,18 +174,3 @@ class ObservedPartition(ObservedInPieces):
             self._restored(True)
 
         return install
-
-    @property
-    def payloads(self) -> PayloadBuffer:
-        return self.inner.payloads
-
-    @property
-    def can_spill(self) -> bool:
-        return self.inner.can_spill
-
-    @property
-    def payload_bytes(self) -> int:
-        return self.inner.payload_bytes
-
-    def live_payloads(self, snapshot: SnapshotData | None = None) -> LivePayloads:
-        return self.inner.live_payloads(snapshot)

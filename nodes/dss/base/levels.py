@@ -122,6 +122,8 @@ ENFORCED_LEVEL: Final = 7
 
 UNNAMED_HOLDS_LEVEL: Final = 8
 """The lowest feature level at which lock requests without an `owner` never share a hold."""
+BACKUP_MARKS_LEVEL: Final = 8
+"""The lowest feature level at which a backup can mark a partition (core/queues/marks.py)."""
 
 LEVELS: Final[dict[int, str]] = {
     1: "the basic behaviour of locks, queues and the cache",
@@ -144,6 +146,7 @@ LEVELS: Final[dict[int, str]] = {
     7: "queues: a history of finished tasks, cancelling a task that a worker has received, "
     "message ids do not repeat after the data returns to a snapshot, and a DSSQueue can change "
     "`ordered` and `partitions`",
-    8: "locks: an acquire without an `owner` is not re-entrant",
+    8: "locks: an acquire without an `owner` is not re-entrant; queues: a backup keeps the work "
+    "that moves between partitions while it runs",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

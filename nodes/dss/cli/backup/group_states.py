@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import secrets
 import time
-from concurrent.futures import ThreadPoolExecutor
-from typing import Final
 
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.limits import BACKUP_IDLE_MS_MAX
+from dss.cli.backup.leaders import RETRY_DELAY_S, STATUS_TIMEOUT_S, Leaders
+from dss.cli.backup.partition_marks import PartitionMarks
 from dss.cli.common.http import CliError, HttpClient, Problem, Response, parse_node_list
 from dss.server.core.payloads import Payloads
 from dss.server.storage.manifest import Part, digest
 from dss.server.storage.payloads import decode_file
 
-_STATUS_TIMEOUT_S: Final = 3.0
-_RETRY_DELAY_S: Final = 0.2
-
 
 class StateFetcher:
-    """Finds the leader of each Raft group and downloads the group's state from it.
+    """Downloads each Raft group's state from its leader. Implements `archive.Source`.
 
     Args:
         wait_s: how long to wait for each group to have a reachable leader.
@@ -27,7 +24,6 @@ class StateFetcher:
 
     def __init__(self, client: HttpClient, wait_s: float) -> None:
         self._client = client
-        self._wait_s = wait_s
         cluster = client.cluster()
         listed = [node["url"] for node in parse_node_list(cluster) if node["role"] != "cache"]
         self.has_queues = any(node["role"] == "queue" for node in parse_node_list(cluster))
@@ -35,14 +31,13 @@ class StateFetcher:
         self.cluster_id = str(cluster["cluster_id"])
         # Try both: outside the cluster only the endpoints may be reachable, and inside it the
         # endpoint may be a single load balancer.
-        self._urls = list(dict.fromkeys([*listed, *client.endpoints]))
-        self._groups_by_leader: dict[str, list[int] | None] = {}
+        self._leaders = Leaders(client, list(dict.fromkeys([*listed, *client.endpoints])), wait_s)
         self._id = secrets.token_hex(8)
+        self.marks = PartitionMarks(client, self._leaders, self._id)
         self._holders: set[str] = set()
         """The nodes that may hold payload files of the current group for this backup."""
         self._exporter = ""
         """The node that exported the last state. It keeps that state's payloads for the backup."""
-        self._refresh_leaders()
 
     def state(self, group: int) -> tuple[Part, bytes]:
         """Download a Raft group's state, retrying until the group's leader responds.
@@ -52,27 +47,10 @@ class StateFetcher:
         Raises:
             CliError: no leader responded in time, or the response failed verification.
         """
-        deadline_s = time.monotonic() + self._wait_s
-        while True:
-            reason = "no reachable node is its leader"
-            for url in [url for url, led in self._groups_by_leader.items() if group in (led or ())]:
-                found = self._request(url, f"/v1/raft/groups/{group}/state?backup={self._id}")
-                if isinstance(found, Response):
-                    self._exporter, self._holders = url, {url}
-                    return self._verify(group, found), found.body
-                reason = found
-            if time.monotonic() >= deadline_s:
-                unresponsive = ", ".join(
-                    url for url, led in self._groups_by_leader.items() if led is None
-                )
-                raise CliError(
-                    f"no backup was created: group {group}: {reason}"
-                    + (f". No response from {unresponsive}" if unresponsive else ""),
-                    EXIT_TRY_AGAIN,
-                    "no_quorum",
-                )
-            time.sleep(_RETRY_DELAY_S)
-            self._refresh_leaders()
+        path = f"/v1/raft/groups/{group}/state?backup={self._id}"
+        found = self._leaders.request(group, lambda url: self._request(url, path))
+        self._exporter, self._holders = found.endpoint, {found.endpoint}
+        return self._verify(group, found), found.body
 
     def payloads(self, group: int, after: int, through: int) -> tuple[int, Payloads]:
         """Download the first part of a range of a partition's payloads. See `archive.Source`.
@@ -83,10 +61,9 @@ class StateFetcher:
             CliError: no replica supplied the payloads in time.
         """
         path = f"/v1/raft/groups/{group}/payloads?backup={self._id}&after={after}&through={through}"
-        deadline_s = time.monotonic() + self._wait_s
+        deadline_s = time.monotonic() + self._leaders.wait_s
         while True:
-            leaders = [url for url, led in self._groups_by_leader.items() if group in (led or ())]
-            for url in dict.fromkeys([self._exporter, *leaders]):
+            for url in dict.fromkeys([self._exporter, *self._leaders.of(group)]):
                 self._holders.add(url)
                 found = self._request(url, path)
                 if isinstance(found, Response):
@@ -95,30 +72,14 @@ class StateFetcher:
             if time.monotonic() >= deadline_s:
                 message = f"no backup was created: group {group}: {found}"
                 raise CliError(message, EXIT_TRY_AGAIN, "unavailable")
-            time.sleep(_RETRY_DELAY_S)
-            self._refresh_leaders()
+            time.sleep(RETRY_DELAY_S)
+            self._leaders.refresh()
 
     def release(self, group: int) -> None:
         """Let the nodes free a partition's payload files. If that fails, their holds expire."""
         path = f"/v1/raft/groups/{group}/hold?backup={self._id}"
         for url in self._holders:
-            self._client.delete_at(url, path, _STATUS_TIMEOUT_S)
-
-    def _refresh_leaders(self) -> None:
-        with ThreadPoolExecutor(len(self._urls)) as pool:
-            self._groups_by_leader = dict(
-                zip(self._urls, pool.map(self._groups_led_by, self._urls), strict=True)
-            )
-
-    def _groups_led_by(self, url: str) -> list[int] | None:
-        """Return the Raft groups that the node at `url` leads, or None if it gives no status."""
-        try:
-            response = self._client.get_from(url, "/v1/raft/status", _STATUS_TIMEOUT_S)
-        except Problem:
-            return None
-        if response is None:
-            return None
-        return [row["group_id"] for row in response.json()["groups"] if row["role"] == "leader"]
+            self._client.delete_at(url, path, STATUS_TIMEOUT_S)
 
     def _request(self, url: str, path: str) -> Response | str:
         """Request an export. Return the response, or the reason for a retryable failure."""

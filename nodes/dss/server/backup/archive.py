@@ -11,8 +11,9 @@ import contextlib
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 from datetime import UTC, datetime
+from itertools import chain
 from typing import Final, Protocol
 
 import msgspec
@@ -22,6 +23,7 @@ from dss.base.errors import ConfigProblem, CorruptData, DssError, NotFound, Unav
 from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX
+from dss.server.backup.cut import Cut, Marks
 from dss.server.backup.locations import Location
 from dss.server.common.internal_limits import BACKUP_CACHE_FILE_BYTES
 from dss.server.core.locks.machine import LockMachine
@@ -55,6 +57,11 @@ EXPORT_ATTEMPTS: Final = 3
 
 class Source(Protocol):
     """The cluster that is being backed up."""
+
+    @property
+    def marks(self) -> Marks:
+        """The backup's marks on the partitions."""
+        ...
 
     def state(self, group: int) -> tuple[Part, bytes]:
         """Return a Raft group's manifest entry and its state, with every acknowledged write."""
@@ -146,6 +153,7 @@ def create_backup(
     *,
     has_queues: bool = True,
     lock_disks: Callable[[], Set[str]] = frozenset,
+    control_state: Iterable[SavedValue] = (),
     cache: Iterable[SavedValue] = (),
     progress: Progress = no_progress,
 ) -> Backup:
@@ -154,7 +162,9 @@ def create_backup(
     Args:
         has_queues: True if the cluster has queue nodes.
         lock_disks: returns the ids of the lock nodes' data directories.
-        cache: the cache values to save. If it raises Unavailable, the manifest records that.
+        control_state: the cache's control state.
+        cache: the other cache values to save. If either raises Unavailable, the manifest records
+            that.
     """
     created = datetime.now(UTC)
     name = f"{_safe_name(cluster_id)}-{created:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
@@ -167,23 +177,34 @@ def create_backup(
             "nodes have started"
         )
     disks_before = lock_disks()
+    groups = groups_of(contents.partitions)
+    cut = Cut(source.marks)
+    cache_files = _CacheFiles(folder, progress)
     parts: list[Part] = []
     try:
-        for group in groups_of(contents.partitions):
-            part = _copy_group(source, group, folder, progress)
+        is_marked = cut.begin(groups[: contents.partitions])
+        if is_marked:
+            # A chord's state is deleted after its body is sent. If that state is already gone, the
+            # body precedes the seal. Otherwise the pinned tasks of the header complete it again.
+            cache_files.copy(control_state)
+            cut.seal(source.state(META_GROUP)[1])
+            cache_files.copy(cache)
+        for group in groups:
+            part = _copy_group(source, cut, group, folder, progress)
             parts.append(part)
             contents.add(group, read_part(folder, part))
-        # The cache comes last, so that it has the chord part of every task that the saved queues
-        # no longer hold.
-        cache_parts, cache_error = _copy_cache(cache, folder, progress)
+        if not is_marked:
+            # The cache comes last, so that it has the chord part of every task that the saved
+            # queues no longer hold.
+            cache_files.copy(chain(control_state, cache))
         manifest = Backup(
             name=name,
             created=created,
             release=dss.__version__,
             cluster_id=cluster_id,
             parts=tuple(parts),
-            cache=cache_parts,
-            cache_error=cache_error,
+            cache=tuple(cache_files.parts),
+            cache_error=cache_files.error,
             # If the cluster was recreated during the backup, this intersection is empty.
             lock_disks=tuple(sorted(disks_before & lock_disks())),
             **msgspec.structs.asdict(contents),
@@ -194,22 +215,27 @@ def create_backup(
         with contextlib.suppress(DssError):  # a cleanup error must not hide the original one
             folder.remove([MANIFEST_NAME, *filter(_PART_NAME.fullmatch, folder.file_sizes())])
         raise
+    finally:
+        cut.end()
 
 
-def _copy_group(source: Source, group: int, folder: Location, progress: Progress) -> Part:
+def _copy_group(source: Source, cut: Cut, group: int, folder: Location, progress: Progress) -> Part:
     """Copy a Raft group's state, and the payloads that this state needs, into `folder`."""
     for _ in range(EXPORT_ATTEMPTS):
         part, data = source.state(group)
-        live = _live_payloads(group, data)
+        is_held = bool(_live_payloads(group, data).through)
         try:
+            part, data = cut.apply(part, data)
+            live = _live_payloads(group, data)
             folder.write(part.file, data)
             progress(part.size)
             del data
             payloads = _copy_payloads(source, group, live, folder, progress)
         finally:
-            if live.through:
+            if is_held:
                 source.release(group)
         if payloads is not None:
+            cut.finish(group)
             return msgspec.structs.replace(part, payloads=payloads)
     raise Unavailable(
         f"no backup was created: group {group} repeatedly deleted payloads before they were "
@@ -247,31 +273,42 @@ def _copy_payloads(
     return tuple(parts)
 
 
-def _copy_cache(
-    values: Iterable[SavedValue], folder: Location, progress: Progress
-) -> tuple[tuple[CachePart, ...], str]:
-    """Copy cache values into `folder`. Return their files, and why the rest is missing or ""."""
-    parts: list[CachePart] = []
-    remaining, error = iter(values), ""
-    while not error:
+class _CacheFiles:
+    """Writes a backup's cache files.
+
+    Attributes:
+        error: why some values are missing, or "".
+    """
+
+    def __init__(self, folder: Location, progress: Progress) -> None:
+        self.parts: list[CachePart] = []
+        self.error = ""
+        self._folder = folder
+        self._progress = progress
+
+    def copy(self, values: Iterable[SavedValue]) -> None:
+        """Add values to the backup, unless the cache has already failed."""
+        remaining = iter(values)
+        while not self.error and (batch := self._next_batch(remaining)):
+            data = msgspec.msgpack.encode(batch)
+            name = f"cache-{len(self.parts):06d}.values"
+            part = CachePart(name, len(data), digest(data), len(batch))
+            self._folder.write(part.file, data)
+            read_part(self._folder, part)
+            self.parts.append(part)
+            self._progress(part.size)
+
+    def _next_batch(self, values: Iterator[SavedValue]) -> list[SavedValue]:
         batch, size = [], 0
         try:
-            for saved in remaining:
+            for saved in values:
                 batch.append(saved)
                 size += len(saved.value)
                 if size >= BACKUP_CACHE_FILE_BYTES or len(batch) == BATCH_ITEMS_MAX:
                     break
         except Unavailable as outage:
-            error = outage.message
-        if not batch:
-            break
-        data = msgspec.msgpack.encode(batch)
-        part = CachePart(f"cache-{len(parts):06d}.values", len(data), digest(data), len(batch))
-        folder.write(part.file, data)
-        read_part(folder, part)
-        parts.append(part)
-        progress(part.size)
-    return tuple(parts), error
+            self.error = outage.message
+        return batch
 
 
 def read_manifest(folder: Location) -> Backup:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from typing import TypeVar
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, GroupId, group_partition
 from dss.base.levels import RESTORED_LEVEL
@@ -19,6 +20,7 @@ from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.queues.machine import QueueMachine
 
 AnyMachine = MetaMachine | LockMachine | QueueMachine
+_Machine = TypeVar("_Machine", bound=AnyMachine)
 
 
 def machine_from(group: int, data: SnapshotData | None) -> AnyMachine:
@@ -37,11 +39,12 @@ def machine_from(group: int, data: SnapshotData | None) -> AnyMachine:
 
 def loaded(group: int, data: SnapshotData | None) -> AbstractContextManager[AnyMachine]:
     """Load the snapshot `data` into a state machine that is freed when the `with` block ends."""
-    return _freed(machine_from(group, data))
+    return freed(machine_from(group, data))
 
 
 @contextmanager
-def _freed(machine: AnyMachine) -> Iterator[AnyMachine]:
+def freed(machine: _Machine) -> Iterator[_Machine]:
+    """Free a state machine when the `with` block ends."""
     try:
         yield machine
     finally:
@@ -60,7 +63,7 @@ def initial_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[lis
     state from the backup, and is freed by this call. `log_ms` is the timestamp of the last log
     entry in that state.
     """
-    with _freed(machine):
+    with freed(machine):
         if machine.level < RESTORED_LEVEL:
             machine.set_level(0, log_ms, RESTORED_LEVEL)
         if isinstance(machine, MetaMachine):

@@ -2,16 +2,47 @@
 
 from __future__ import annotations
 
+from dss.base.levels import BACKUP_MARKS_LEVEL
 from dss.server.core.locks.commands import Acquire, SessionCreate
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.metadata.commands import Partition, PutQueue, RegisterNode, Replica, SetTable
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.payloads import Payloads
-from dss.server.core.queues.commands import Configure, Message, QueueSettings, Receive, Send
+from dss.server.core.queues.commands import (
+    Configure,
+    MarkBackup,
+    Message,
+    QueueSettings,
+    Receive,
+    Send,
+)
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.storage.manifest import Part, digest
 
 LOG_MS = 5_000
+
+
+class Marks:
+    """Marks the partitions of `States`."""
+
+    backup = "test"
+
+    def __init__(self, machines) -> None:
+        self._machines = machines
+
+    def _step(self, group, step):
+        return self._machines[group].apply(9, LOG_MS, [MarkBackup(self.backup, step, 60_000)])[0][1]
+
+    def begin(self, group):
+        is_supported = self._machines[group].level >= BACKUP_MARKS_LEVEL
+        return self._step(group, "begin").began_ms if is_supported else None
+
+    def seal(self, group):
+        self._step(group, "seal")
+
+    def end(self, groups):
+        for group in groups:
+            self._step(group, "end")
 
 
 class States:
@@ -19,6 +50,7 @@ class States:
 
     def __init__(self, level: int = 3) -> None:
         self.machines = {0: MetaMachine(), 1: LockMachine(), 16: QueueMachine(0)}
+        self.marks = Marks(self.machines)
         table = SetTable(0, (Partition((Replica("old", "disk"),)),))
         messages = (Message(b"leased"), Message(b"ready"), Message(b"later", delay_ms=1_000))
         commands = {

@@ -1,4 +1,4 @@
-"""The routes for operators: a node's statistics, a key's coherence state, and the export."""
+"""The routes for operators: a node's statistics, a key's coherence state, and backups."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import read_json
 from dss.server.api.common.routes import OCTETS, Route
 from dss.server.config.scopes import CACHE_READ
-from dss.server.services.cache import backups, tags
+from dss.server.services.cache import backups, message_holds, tags
 from dss.server.services.cache.service import CacheService
 from dss.server.services.cache.views import CacheStats, LineView
 
@@ -36,6 +36,13 @@ async def _export(service: CacheService, route: Route, request: web.Request) -> 
     return web.Response(body=body, headers=headers)
 
 
+async def _hold(service: CacheService, route: Route, request: web.Request) -> web.Response:
+    args = await read_json(request, schemas.ChangeHolds)
+    return result_response(
+        200, schemas.Holds(await message_holds.change_holds(service, args.delta))
+    )
+
+
 async def _line(service: CacheService, route: Route, request: web.Request) -> web.Response:
     return result_response(200, await service.diagnostics.line(readable_key(route, request)))
 
@@ -51,6 +58,12 @@ EXPORT: Final = Route(
     handler=_export, permission=ADMIN_ONLY,
     request=schemas.ExportKeys, response=bytes, media_types=(OCTETS,), errors=TRANSIENT_ERRORS,
     summary="Export values with their TTLs and tags, for a backup",
+)  # fmt: skip
+HOLD: Final = Route(
+    id="hold_large_messages", method="POST", path="/v1/cache:hold-messages",
+    handler=_hold, permission=ADMIN_ONLY,
+    request=schemas.ChangeHolds, response=schemas.Holds, errors=TRANSIENT_ERRORS,
+    summary="Keep Celery's large messages beyond their deletion, for a backup",
 )  # fmt: skip
 LINE_ROUTES: Final = (
     Route(

@@ -14,6 +14,7 @@ def routes(service: CacheService) -> list[Route]:
         inspection.STATS,
         *operations.ROUTES,
         inspection.EXPORT,
+        inspection.HOLD,
         *values.ROUTES,
         *inspection.LINE_ROUTES,
     )

@@ -148,6 +148,18 @@ class ExportKeys(GetMany):
     """The results of `POST /v1/cache:check-tag` for this request, if a 503 has asked for any."""
 
 
+class ChangeHolds(msgspec.Struct, forbid_unknown_fields=True):
+    """Add a backup's hold on Celery's large messages (1), renew it (0) or remove it (-1)."""
+
+    delta: Annotated[int, msgspec.Meta(ge=-1, le=1)]
+
+
+class Holds(msgspec.Struct):
+    """The number of backups that hold the large messages."""
+
+    holds: int
+
+
 class Increment(msgspec.Struct, forbid_unknown_fields=True):
     """Add `delta` to the integer at `key`. A missing counter starts at 0."""
 

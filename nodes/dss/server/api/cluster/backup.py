@@ -1,4 +1,4 @@
-"""The routes from which `dss backup` reads a Raft group's state and a partition's payloads."""
+"""The routes with which `dss backup` marks the partitions, and reads states and payloads."""
 
 from __future__ import annotations
 
@@ -6,22 +6,32 @@ import asyncio
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Annotated, Final
 
+import msgspec
 from aiohttp import web
 
 from dss.base.errors import Invalid, NotFound, Overloaded
 from dss.base.limits import BACKUP_IDLE_MS_MAX, BACKUP_READERS_MAX
 from dss.server.api.common.permissions import ADMIN_ONLY
-from dss.server.api.common.requests import path_name
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import path_name, read_json
 from dss.server.api.common.routes import OCTETS, Route
 from dss.server.common.internal_limits import SNAPSHOT_CHUNK_BYTES
 from dss.server.consensus.export import export, export_payloads
 from dss.server.consensus.host import Host
+from dss.server.core.queues.commands import MarkBackup, Marked, MarkStep
 from dss.server.storage.payloads import encode_file
 
 _PARTITION: Final = "queue partition with group id"
 _BACKUP: Final = "An id that the backup chooses, under which the node holds its payload files."
+
+
+class MarkRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """A marked partition keeps the messages that end, until the backup has exported them."""
+
+    backup: Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z]{1,64}$", description=_BACKUP)]
+    step: MarkStep
 
 
 def routes(host: Host, cluster_id: str) -> list[Route]:
@@ -78,7 +88,19 @@ def routes(host: Host, cluster_id: str) -> list[Route]:
         partitions[find(request, partitions, _PARTITION)].holds.release(_backup_id(request))
         return web.Response(status=204)
 
+    async def mark(request: web.Request) -> web.StreamResponse:
+        group = find(request, host.engine.payloads.groups, _PARTITION)
+        args = await read_json(request, MarkRequest)
+        command = MarkBackup(args.backup, args.step, BACKUP_IDLE_MS_MAX)
+        return result_response(*await host.call(group, command))
+
     return [
+        Route(
+            id="mark_partition", method="POST", path="/v1/raft/groups/{group_id}/mark",
+            handler=mark, permission=ADMIN_ONLY,
+            request=MarkRequest, response=Marked, errors=(409, 429, 503, 504),
+            summary="Begin, seal, renew or end a backup's mark on a queue partition",
+        ),
         Route(
             id="export_group_state", method="GET", path="/v1/raft/groups/{group_id}/state",
             handler=state, permission=ADMIN_ONLY,

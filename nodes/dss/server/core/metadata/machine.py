@@ -168,6 +168,17 @@ class MetaMachine:
         self.table, self.table_version, self.bootstrapped = (), 0, False
         self._bump_version()
 
+    def reinstate(self, earlier: QueueEntry) -> None:
+        """In a backup's copy, undo a deletion or a new layout that the saved messages predate."""
+        current = self.queues.get(earlier.name)
+        if current is not None and current.incarnation != earlier.incarnation:
+            assert self.deletions is not None
+            self.deletions = self.deletions.with_queue(current.incarnation)
+        elif current is not None and current.layout == earlier.layout:
+            return
+        # The new version makes every partition take this definition.
+        self.queues[earlier.name] = msgspec.structs.replace(earlier, version=self._bump_version())
+
     def check_invariants(self) -> None:
         context = f"metadata at version {self.version}"
         assert 0 <= self.table_version <= self.version, context

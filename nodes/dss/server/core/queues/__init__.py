@@ -1,6 +1,6 @@
 """The replicated state machine of one queue partition, with at-least-once delivery.
 
-`QueueMachine` combines eight classes over one state:
+`QueueMachine` combines nine classes over one state:
 
 * `Partition` (`partition.py`): the state, and the transitions that all commands share.
 * `Sends` (`sends.py`): adds, withdraws and purges messages. `Restores` (`restores.py`) extends it,
@@ -8,6 +8,7 @@
 * `DeadLetters` (`dead_letters.py`): stores, redrives and drops failed messages. `Receives`
   (`receives.py`) extends it to lease messages, and `Settlements` (`settlements.py`) to end leases.
 * `Controls` (`controls.py`): pauses a queue or a key, and gives a key its own settings.
+* `Backups` (`backups.py`): keeps the marks of running backups.
 * `QueueMachine` (`machine.py`): dispatches the commands of `commands.py`. Start reading here.
 
 The other modules hold and read the state:
@@ -22,5 +23,6 @@ The other modules hold and read the state:
 * Limits: `flow.py`, with the token buckets of `buckets.py`, the refunds of `refunds.py`, and the
   settings of single keys in `overrides.py`.
 * Reads: `views.py`, `search.py`, `whereabouts.py`, `ready_clock.py` and `sizes.py`.
+* Backups: `marks.py` pins the messages that end during one, and `cut.py` requeues them in its copy.
 * Snapshots: `snapshots.py`, and `legacy_snapshots.py` for the formats of older releases.
 """

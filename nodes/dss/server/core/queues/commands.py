@@ -15,6 +15,7 @@ from typing import Annotated, ClassVar, Final, Literal
 import msgspec
 
 from dss.base.levels import (
+    BACKUP_MARKS_LEVEL,
     ENFORCED_LEVEL,
     FLOW_CONTROL_LEVEL,
     HISTORY_LEVEL,
@@ -75,6 +76,7 @@ Reason = Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
 VisibilityMs = Annotated[int, msgspec.Meta(ge=1, le=VISIBILITY_MS_MAX)]
 BatchSize = Annotated[int, msgspec.Meta(ge=1, le=BATCH_ITEMS_MAX)]
 Counter = Annotated[int, msgspec.Meta(ge=0)]
+MarkStep = Literal["begin", "seal", "renew", "end"]
 PauseMs = Annotated[int, msgspec.Meta(ge=0, le=PAUSE_MS_MAX)]
 FlowLimit = Annotated[int, msgspec.Meta(ge=1, le=FLOW_LIMIT_MAX)]
 
@@ -442,6 +444,19 @@ class TrimHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     size: Counter = 0
 
 
+class MarkBackup(msgspec.Struct, frozen=True):
+    """Begin, seal, renew or end a backup's mark on this partition (marks.py).
+
+    Every step is idempotent. The mark expires `ttl_ms` after the last one.
+    """
+
+    since_level: ClassVar[int] = BACKUP_MARKS_LEVEL
+
+    backup: Name
+    step: MarkStep
+    ttl_ms: Counter
+
+
 class Purge(msgspec.Struct, frozen=True, omit_defaults=True):
     """Delete messages that are not leased, up to sequence number `through`.
 
@@ -771,6 +786,7 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "promote": Promote,
     "cancel": Cancel,
     "trim_history": TrimHistory,
+    "mark_backup": MarkBackup,
 }
 
 
@@ -807,6 +823,12 @@ class Restored(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     messages: int
     dead: int
     history_added: int = 0
+
+
+class Marked(msgspec.Struct, frozen=True, gc=False):
+    """The result of `MarkBackup`, with the log time at which the mark was created."""
+
+    began_ms: int
 
 
 DeadHeaders = tuple[tuple[str, str], ...]

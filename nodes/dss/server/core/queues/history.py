@@ -72,14 +72,14 @@ class History(MessageIndex):
         self, source: MessageIndex, span: Span, ending: Ending, ended_ms: int, clock: UnixClock
     ) -> None:
         """Copy rows of `source`, which the caller then removes. `ended_ms` is a Unix time."""
+        for run in span.consecutive():
+            self._keep_run(source, run, ending, ended_ms, clock)
+
+    def _keep_run(
+        self, source: MessageIndex, span: Span, ending: Ending, ended_ms: int, clock: UnixClock
+    ) -> None:
         columns, start, end = span.block.columns, span.start, span.end
         count = end - start
-        if columns[SEQUENCE][end - 1] - columns[SEQUENCE][start] >= count:
-            # The history may have entries that belong between these rows.
-            for position in range(start, end):
-                row = Span(span.number, span.block, position, position + 1)
-                self.keep(source, row, ending, ended_ms, clock)
-            return
         values = {number: list(columns[number][start:end]) for number in _COPIED if columns[number]}
         values[SENT] = clock.sent_times(span.values(SENT), values[SEQUENCE])
         values[DUE] = [ended_ms] * count

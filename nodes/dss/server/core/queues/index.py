@@ -78,6 +78,16 @@ class Span(msgspec.Struct, frozen=True, gc=False):
     def head(self, count: int) -> Span:
         return Span(self.number, self.block, self.start, self.start + count)
 
+    def consecutive(self) -> list[Span]:
+        """Divide the rows into spans without gaps in their sequence numbers.
+
+        `MessageIndex.insert` needs those, because the index may have rows that belong in a gap.
+        """
+        sequences, start, end = self.block.columns[SEQUENCE], self.start, self.end
+        if sequences[end - 1] - sequences[start] < end - start:
+            return [self]
+        return [Span(self.number, self.block, row, row + 1) for row in range(start, end)]
+
 
 class MessageIndex:
     """Message rows in sequence order. The index keeps its counts and timers up to date.

@@ -40,7 +40,8 @@ from dss.server.common.internal_limits import EXPIRY_RETRY_MS, SWEEP_ITEMS_MAX
 from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.server.core.payloads import LivePayloads, PayloadBuffer, Payloads
 from dss.server.core.queues import legacy_snapshots, sizes, snapshots, views
-from dss.server.core.queues.blocks import OUTCOME, ROW_OVERHEAD_BYTES, SENT, SEQUENCE, Deadline
+from dss.server.core.queues.backups import Backups
+from dss.server.core.queues.blocks import OUTCOME, ROW_OVERHEAD_BYTES, SENT, Deadline
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
@@ -54,6 +55,7 @@ from dss.server.core.queues.commands import (
     Expire,
     Extend,
     Fail,
+    MarkBackup,
     Nack,
     Pause,
     Promote,
@@ -76,6 +78,7 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.controls import Controls
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.invariants import check_queue
+from dss.server.core.queues.marks import sequences_after
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receives import Receives
@@ -94,12 +97,12 @@ _REPLACED: Final = (
     "level", "payloads", "_sequence", "_token", "_queues", "_in_use", "_totals", "_timers",
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
     "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms", "drops", "_dropped",
-    "history_totals", "recent_endings", "unix_clock", "_cancelling",
+    "history_totals", "recent_endings", "unix_clock", "_cancelling", "marks", "pinned_totals",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
 
-class QueueMachine(Restores, Receives, Settlements, Controls):
+class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int) -> None:
@@ -140,6 +143,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             ChangeKey: self._change_key,
             Cancel: self._cancel,
             TrimHistory: self._trim_history,
+            MarkBackup: self._mark_backup,
         }
 
     # --- Machine ---
@@ -154,6 +158,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             self._refill()
         if self._dedup_sweep_ms <= log_ms:
             self._expire_ids(DEDUP_SWEEP_IDS)
+        if self.marks:
+            self._expire_marks()
         handlers = self._handlers
         return [handlers[type(command)](command) for command in commands]
 
@@ -205,6 +211,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             due_ms = min(due_ms or NEVER_MS, visible_at_ms - self._wall_offset_ms)
         if self._refills_ms:
             due_ms = self._refill_ms if due_ms is None else min(due_ms, self._refill_ms)
+        if self.marks:
+            due_ms = min(due_ms or NEVER_MS, *(mark.until_ms for mark in self.marks.values()))
         if due_ms is not None:
             return min(due_ms, self._dedup_sweep_ms)
         return self._dedup_sweep_ms if self._totals.dedup_ids else None
@@ -232,7 +240,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         """Estimate the cost of a snapshot: one unit per message, id, bucket and KiB of payload."""
         fair = filter(None, [self._queues[name].messages.fair for name in self._refills_ms])
         buckets = sum([len(keys.buckets) for keys in fair])
-        rows = self._totals.messages + self.history_totals.messages
+        rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
         return rows + self._totals.dedup_ids + buckets + self.payloads.size // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
@@ -242,7 +250,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         if self.can_spill:
             wall_clock = self._wall_offset_ms, self._has_wall_clock
             drops = self.drops, self._dropped
-            return snapshots.state_pieces(*state, wall_clock, drops, self.unix_clock.offsets)
+            offsets = self.unix_clock.offsets
+            return snapshots.state_pieces(*state, wall_clock, drops, offsets, self.marks)
         return legacy_snapshots.state_pieces(*state)
 
     def restore(self, data: SnapshotData) -> None:
@@ -290,6 +299,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             self._wall_offset_ms, self._has_wall_clock = state.wall_clock
             self.drops, self._dropped = state.drops
             self.unix_clock = UnixClock(state.clock_offsets)
+            self.marks = snapshots.load_marks(state, self.pinned_totals)
         else:
             spilled, payloads = 0, {each: payloads[each] for each in sorted(payloads)}
         self.payloads = PayloadBuffer(spilled, state.sequence, payloads)
@@ -302,7 +312,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
 
     @property
     def payload_bytes(self) -> int:
-        return _disk_bytes(self._totals) + _disk_bytes(self.history_totals)
+        return _disk_bytes(self._totals) + self.history_bytes + _disk_bytes(self.pinned_totals)
 
     @property
     def history_bytes(self) -> int:
@@ -314,6 +324,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             return snapshots.LiveBlocks.of_snapshot(snapshot)
         spilled = self.payloads.spilled
         indexes = [index for queue in self._queues.values() for index in queue.indexes]
+        indexes += self._pinned_indexes()
         blocks = (block for index in indexes for block in index.blocks if block.first <= spilled)
         return snapshots.LiveBlocks(spilled, (block.pack() for block in blocks))
 
@@ -353,7 +364,14 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         queues, totals = self._queues.values(), self._totals
         buffered = sum(check_queue(queue, self._sequence, self.payloads) for queue in queues)
         context = f"partition {self.partition} at sequence {self._sequence}: {totals}"
-        assert buffered == len(self.payloads), context
+        pinned = self._pinned_indexes()
+        spilled = self.payloads.spilled
+        only_pinned = sequences_after(spilled, pinned)
+        if only_pinned:
+            only_pinned -= sequences_after(spilled, (queue.history for queue in queues))
+        assert None not in self.payloads.get(list(only_pinned)), context
+        assert buffered + len(only_pinned) == len(self.payloads), context
+        assert self.pinned_totals.messages == sum(map(len, pinned)), context
         assert self.can_spill or not self.payloads.spilled, context
         assert all(queue.is_empty or queue.name in self._in_use for queue in queues), context
         assert totals.messages == sum(queue.held for queue in queues), context
@@ -410,8 +428,12 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
 
     @property
     def is_empty(self) -> bool:
-        """True if no queue has a message, a dead letter, a history or a dedup id."""
-        return not (self._totals.memory or self.history_totals.memory)
+        """True if no queue has a message, a dead letter, a history, a dedup id or a pinned row."""
+        return not self._index_memory
+
+    @property
+    def _index_memory(self) -> int:
+        return self._totals.memory + self.history_totals.memory + self.pinned_totals.memory
 
     @property
     def bytes_held(self) -> int:
@@ -421,7 +443,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
     @property
     def memory_bytes(self) -> int:
         """The estimated memory of the indexes, the dedup ids and the buffered payloads."""
-        return self._totals.memory + self.history_totals.memory + self.payloads.memory
+        return self._index_memory + self.payloads.memory
 
     @property
     def overhead_bytes(self) -> int:
@@ -434,10 +456,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         if not self.can_spill:
             return self.memory_bytes
         # The copy's rows are compressed. Its keys, failures and dedup ids are not.
-        rows = self._totals.messages + self.history_totals.messages
-        memory = self._totals.memory + self.history_totals.memory
+        rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
         saved = rows * (sizes.ROW_BYTES - sizes.SNAPSHOT_ROW_BYTES)
-        return memory - saved + min(self.payloads.memory, SNAPSHOT_BUFFER_BYTES)
+        return self._index_memory - saved + min(self.payloads.memory, SNAPSHOT_BUFFER_BYTES)
 
     def memory_of(self, queue: str) -> int:
         """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
@@ -488,6 +509,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         self.payloads.shrink()
         for queue in self._in_use.values():
             queue.shrink()
+        for index in self._pinned_indexes() if self.marks else ():
+            index.shrink()
         self._in_use = {name: queue for name, queue in self._in_use.items() if not queue.is_empty}
         if self._cancelling:
             self._cancelling = {record.sequence: name for name, record in self.cancelling()}
@@ -667,7 +690,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         history = queue.history
         sequences, freed, more = history.oldest(command.until_ms, command.size, SWEEP_ITEMS_MAX)
         history.remove_all(sequences)
-        self.payloads.drop(sequences)
+        self._drop_unpinned(sequences)
         self.effort += len(history.blocks) + ROW_EFFORT * len(sequences)
         return 200, BulkResult(len(sequences), more, max(0, command.size - freed))
 
@@ -680,9 +703,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         return DONE
 
     def _delete_queue(self, queue: Queue) -> None:
-        for index in queue.indexes:
-            for block in index.blocks_after(self.payloads.spilled):
-                self.payloads.drop(block.columns[SEQUENCE])
+        for mark in self.marks.values():
+            mark.pin_queue(queue)
+        self._drop_unpinned(list(sequences_after(self.payloads.spilled, queue.indexes)))
         queue.clear()
         self._totals.overhead -= queue.overhead
         del self._queues[queue.name]

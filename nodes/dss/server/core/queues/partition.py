@@ -1,11 +1,12 @@
 """The state of a partition, and the message state transitions that all commands share.
 
 The command handlers are mixins on top of `Partition`, in sends.py, restores.py, receives.py,
-settlements.py, controls.py and dead_letters.py.
+settlements.py, controls.py, backups.py and dead_letters.py.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 from dss.base.levels import BASE_LEVEL
@@ -19,6 +20,7 @@ from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.history import History
 from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.keys import KeyOrder
+from dss.server.core.queues.marks import Mark, Pinned, sequences_after
 from dss.server.core.queues.queue import NO_HISTORY, NO_KEYS, NO_MESSAGES, Queue
 from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
 from dss.server.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
@@ -68,6 +70,10 @@ class Partition:
         self._totals = Totals()
         self.history_totals = Totals()
         """The totals of the queues' histories, which `_totals` omits."""
+        self.marks: dict[str, Mark] = {}
+        """The marks of the running backups, by backup id."""
+        self.pinned_totals = Totals()
+        """The totals of the rows that those marks pin, which `_totals` also omits."""
         self.recent_endings = RecentEndings()
         self.unix_clock = UnixClock()
         self._cancelling: dict[int, str] = {}
@@ -221,7 +227,7 @@ class Partition:
                 self._demote_head(queue, head)
             if keys is not None:
                 keys.set_head(record.key, record.sequence)
-            self._make_ready(queue, record)
+            self._activate(queue, record)
         queue.messages.add(record)
         self._in_use[queue.name] = queue
 
@@ -304,14 +310,30 @@ class Partition:
         """Record the end of rows at log time `ended_ms`. The caller removes them from `index`."""
         sequences = span.values(SEQUENCE)
         self.recent_endings.add(queue.name, queue.incarnation, sequences, ending.outcome, ended_ms)
+        pinned = 0
+        for mark in self.marks.values() if self.marks else ():
+            pinned = max(pinned, mark.pin(queue, index, span))
+            self.effort += ROW_EFFORT + pinned
         if queue.settings.history_ms is None:
-            self.payloads.drop(sequences)
+            self.payloads.drop(sequences[pinned:] if pinned else sequences)
             return
         clock = self.unix_clock
         is_letter = index is queue.dead
         unix_ms = clock.unix_ms(ended_ms, sequences[0]) if is_letter else clock.unix_ms(ended_ms)
         self._history_of(queue).keep(index, span, ending, unix_ms, clock)
         self.effort += ROW_EFFORT + len(sequences)
+
+    def _pinned_indexes(self) -> list[Pinned]:
+        return [index for mark in self.marks.values() for index in mark.pinned]
+
+    def _drop_unpinned(self, sequences: Sequence[int]) -> None:
+        """Forget the payloads of deleted rows, except those that a backup needs."""
+        if self.marks and sequences:
+            oldest = max(self.payloads.spilled, min(sequences) - 1)
+            pinned = sequences_after(oldest, self._pinned_indexes())
+            sequences = [sequence for sequence in sequences if sequence not in pinned]
+            self.effort += len(pinned)
+        self.payloads.drop(sequences)
 
     def _history_of(self, queue: Queue) -> History:
         """Return a queue's history for writing."""

@@ -144,6 +144,8 @@ class Settlements(DeadLetters):
         assert isinstance(queue.messages, FairIndex)
         if queue.settings.ordered or queue.settings.history_ms or not isinstance(command, Ack):
             return False
+        if self.marks:  # Only `_end` pins messages for a backup.
+            return False
         if (removed := queue.messages.remove_leased(command.deliveries)) is None:
             return False
         self.payloads.drop(removed)

@@ -7,7 +7,7 @@ sequence number up to which payloads are in files.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Final
 
@@ -25,15 +25,17 @@ from dss.server.core.queues.blocks import (
     PackedBlock,
 )
 from dss.server.core.queues.buckets import MeterState, pack
-from dss.server.core.queues.commands import QueueSettings
+from dss.server.core.queues.commands import Configure, QueueSettings
 from dss.server.core.queues.dedup import decode_chunk
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.legacy_snapshots import array_pieces, begin_array
+from dss.server.core.queues.marks import Mark
 from dss.server.core.queues.overrides import SavedOverride
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.records import Counters, Failure
 from dss.server.core.queues.refunds import SavedCredit
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.turns import SavedTurn, Turns
 from dss.server.core.queues.unix_clock import Offsets
 
@@ -106,6 +108,16 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
         return bool(contents or self.history) or has_key_meter or was_used
 
 
+class MarkState(msgspec.Struct, frozen=True, array_like=True):
+    """A running backup's mark. See `Mark`."""
+
+    backup: str
+    began_ms: int
+    until_ms: int
+    through: int
+    pinned: list[tuple[Configure, IndexState]]
+
+
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """The top-level structure of a snapshot. A new field must go last and have a default."""
 
@@ -124,6 +136,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """The number of `Drop`s, and their highest incarnation. Omitted if there were none."""
     clock_offsets: Offsets = []
     """See `UnixClock`. Omitted below feature level 7."""
+    marks: list[MarkState] = []
+    """Omitted if no backup is running."""
 
 
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
@@ -144,16 +158,17 @@ def state_pieces(
     wall_clock: tuple[int, bool],
     drops: tuple[int, int],
     clock_offsets: Offsets,
+    marks: Mapping[str, Mark],
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
     # Read the buffer's state now: a spill may end while the thread runs.
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
     tail = [msgspec.msgpack.encode(wall_clock)] if level >= TIMERS_LEVEL else []
-    tail += [msgspec.msgpack.encode(drops)] if any(drops) or clock_offsets else []
-    tail += [msgspec.msgpack.encode(clock_offsets)] if clock_offsets else []
+    tail += [msgspec.msgpack.encode(drops)] if any(drops) or clock_offsets or marks else []
+    tail += [msgspec.msgpack.encode(clock_offsets)] if clock_offsets or marks else []
 
     def pieces() -> Iterator[bytes]:
-        yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail))
+        yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail) + bool(marks))
         yield array_header(len(queues))
         for queue in queues:
             head = (queue.name, queue.incarnation, queue.version, queue.settings, queue.counters)
@@ -175,8 +190,20 @@ def state_pieces(
                 yield from _index_pieces(queue.history)
         yield from buffered
         yield from tail
+        if marks:
+            yield from _mark_pieces(marks)
 
     return pieces()
+
+
+def _mark_pieces(marks: Mapping[str, Mark]) -> Iterator[bytes]:
+    yield array_header(len(marks))
+    for backup, mark in marks.items():
+        yield begin_array((backup, mark.began_ms, mark.until_ms, mark.through), 1)
+        yield array_header(len(mark.pinned))
+        for index in mark.pinned:
+            yield begin_array((index.definition,), 1)
+            yield from _index_pieces(index)
 
 
 def _chunked(count: int, items: Iterator[object]) -> Iterator[bytes]:
@@ -296,12 +323,24 @@ def _load_buckets(queue: Queue, saved: FlowState) -> None:
         fair.count_memory()
 
 
+def load_marks(state: PartitionState, totals: Totals) -> dict[str, Mark]:
+    marks = {}
+    for saved in state.marks:
+        mark = marks[saved.backup] = Mark(totals, saved.began_ms, saved.until_ms, saved.through)
+        for definition, rows in saved.pinned:
+            load_index(mark.add_index(definition), rows)
+    return marks
+
+
 def load_payloads(state: PartitionState) -> Payloads:
     return dict(map(_decode_payload, state.payloads))
 
 
 class LiveBlocks:
-    """The messages of a snapshot whose payloads are in files. Implements `LivePayloads`."""
+    """The messages of a snapshot whose payloads are in files. Implements `LivePayloads`.
+
+    A message that a backup has pinned counts twice if it is also in a history, or pinned again.
+    """
 
     def __init__(self, through: int, blocks: Iterable[PackedBlock]) -> None:
         self.through = through
@@ -313,7 +352,8 @@ class LiveBlocks:
             return cls(0, ())
         state = _decode(data)
         parts = ((queue.messages, queue.dead, queue.history) for queue in state.queues)
-        indexes = filter(None, chain.from_iterable(parts))
+        pinned = (rows for mark in state.marks for _, rows in mark.pinned)
+        indexes = filter(None, chain(*parts, pinned))
         return cls(state.spilled, (block for index in indexes for block in index.blocks))
 
     def sequences(self, after: int, through: int) -> list[int]:

@@ -21,11 +21,12 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from dss.base import limits
+from dss.base.control_keys import is_message_chunk
 from dss.base.errors import DssError, Indeterminate, TooLarge
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH, RequestId
 from dss.server.core.mesi.request_ids import FINAL_REFUSAL
-from dss.server.services.cache import load_leases, tags
+from dss.server.services.cache import load_leases, message_holds, tags
 from dss.server.services.cache.errors import served_elsewhere, to_error
 from dss.server.services.cache.service import CacheService
 
@@ -303,5 +304,7 @@ def delete(
 
 async def delete_many(service: CacheService, keys: Sequence[str]) -> list[CacheResult]:
     """Delete several values concurrently. Each deletion succeeds or fails independently."""
+    if keys and is_message_chunk(keys[0]):
+        return await message_holds.delete_or_hold(service, keys)
     writes = [service.write(key, DELETE) for key in keys]
     return [await write for write in writes]

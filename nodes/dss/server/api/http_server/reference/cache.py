@@ -243,6 +243,11 @@ OPERATIONS: Final = {
         {200: Reply("A msgpack array as `application/octet-stream`, with nil for a missing key.")},
         request={"keys": ["celery/revoked"]},
     ),
+    "POST /v1/cache:hold-messages": OperationDoc(
+        "`dss backup` uses this route. All holds expire a minute after the last request.",
+        {200: Reply("The number of holds, which is 0 if they have expired.", {"holds": 0})},
+        request={"delta": 0},
+    ),
     "POST /v1/cache:delete-prefix": OperationDoc(
         "Repeat the request with `next` as `after` until it is null. The first page also "
         "ends the load leases of all keys with the prefix.",

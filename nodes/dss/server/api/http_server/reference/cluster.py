@@ -216,6 +216,11 @@ OPERATIONS: Final = {
         {200: Reply("The group has a new leader.", {"group_id": 0, "leader": "lock-2", "term": 4})},
         request={"group_id": 0, "to": "lock-2"},
     ),
+    "POST /v1/raft/groups/{group_id}/mark": OperationDoc(
+        "`dss backup` uses this route. A mark expires a minute after its last step.",
+        {200: Reply("The log time at which the mark was created.", {"began_ms": 81_000})},
+        request={"backup": "5f3a9c", "step": "begin"},
+    ),
     "GET /v1/raft/groups/{group_id}/state": OperationDoc(
         "`dss backup` uses this route. The state includes messages and session ids.",
         {200: Reply("The state as `application/octet-stream`.")},

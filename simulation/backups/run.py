@@ -1,0 +1,195 @@
+"""Takes backups of one seed's cluster, and lets the jobs continue from each of them."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Mapping, Set
+from pathlib import Path
+from typing import Any, Final
+
+from dss.base.errors import Unavailable
+from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
+from dss.server.backup.archive import create_backup, read_part, verify
+from dss.server.backup.locations import Folder
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.payloads import Payloads
+from dss.server.core.queues.backups import MARK_LOST
+from dss.server.core.queues.commands import Delivered, SendWithOptions, decode_payload
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.services.queues.replicas.reconcile import is_unknown, reconcile_commands
+from dss.server.storage.payloads import decode_file
+from simulation.backups.cluster import PARTITIONS, Client, Cluster
+from simulation.backups.jobs import SETTINGS, Jobs
+from simulation.backups.source import TTL_MS, Killed, SimSource
+
+JOBS: Final = 16
+CONSUMERS: Final = 3
+BACKUPS: Final = 3
+ATTEMPTS_MAX: Final = 5
+ROUNDS_MAX: Final = 200
+"""How often the restored cluster's queues are polled before a job counts as lost."""
+
+
+class Restored:
+    """The partitions of a backup, without Raft."""
+
+    def __init__(self, folder: Folder) -> None:
+        manifest = verify(folder)
+        self.metadata = MetaMachine()
+        self.machines: list[QueueMachine] = []
+        self._files: list[Payloads] = []
+        self._now_ms: list[int] = []
+        for part in manifest.parts:
+            if part.group == META_GROUP:
+                self.metadata.restore(read_part(folder, part))
+            elif part.group >= FIRST_PARTITION_GROUP:
+                machine = QueueMachine(len(self.machines))
+                machine.restore(read_part(folder, part))
+                assert not machine.marks, "the backup contains a mark"
+                machine.reset_for_restore(part.log_ms, manifest.counter_max + 1)
+                self.machines.append(machine)
+                self._now_ms.append(part.log_ms)
+                self._files.append({})
+                for file in part.payloads:
+                    self._files[-1] |= decode_file(part.group, read_part(folder, file))[2]
+        state, queues = self.metadata.state(), self.metadata.queues
+        for machine in self.machines:
+            for name, (incarnation, _) in machine.queues().items():
+                assert not is_unknown(state, queues, name, incarnation), f"{name} stops the node"
+            for command in list(reconcile_commands(state, queues, machine, machine.drops)):
+                assert self._apply(machine.partition, command)[0] == 200, command
+
+    def _apply(self, partition: int, command: Any) -> Any:
+        self._now_ms[partition] += 10
+        return self.machines[partition].apply(0, self._now_ms[partition], [command])[0]
+
+    def _body_of(self, partition: int, one: Delivered) -> bytes:
+        if one.on_disk is None:
+            return one.body
+        return decode_payload(self._files[partition][one.sequence]).body
+
+    def _run(self, client: Client) -> None:
+        result = None
+        try:
+            while True:
+                step = client.send(result)
+                assert isinstance(step, tuple)
+                result = self._apply(*step)
+        except StopIteration:
+            return
+
+    def check(self, reached: Mapping[int, int], ended: Set[tuple[int, int]]) -> None:
+        """Check that no `ended` message is back, and that each job gets beyond its step."""
+        for machine in self.machines:
+            for name in machine.queues():
+                back = ended & {(machine.partition, row.sequence) for row in machine.messages(name)}
+                assert not back, f"{back} had ended before the backup began"
+        jobs = Jobs(self.metadata, random.Random(0), self._body_of)
+        for _ in range(ROUNDS_MAX):
+            lost = [job for job, step in reached.items() if jobs.steps.get(job, 0) <= step + 1]
+            if not lost:
+                break
+            for partition in range(PARTITIONS):
+                self._run(jobs.redrive(partition))
+            for queue, partition in jobs.sources():
+                self._run(jobs.consume(queue, partition, may_fail=False))
+        assert not lost, f"the restored cluster has lost the jobs {lost}"
+        for machine in self.machines:
+            machine.check_invariants()
+
+
+class _Bodies:
+    """Learns each message's body from a partition's log. Implements `witness.EntryChecks`."""
+
+    def __init__(self) -> None:
+        self.by_sequence: dict[int, bytes] = {}
+
+    def applied(self, index: int, log_ms: int, steps: Any) -> None:
+        for command, (status, sent), _ in steps:
+            if isinstance(command, SendWithOptions) and status == 200:
+                self.by_sequence[sent.sequences[0]] = command.messages[0].message.body
+
+    def leader_changed(self, index: int, log_ms: int) -> None:
+        """Do nothing."""
+
+    def level_raised(self, index: int, log_ms: int, level: int) -> None:
+        """Do nothing."""
+
+
+class Run:
+    """One seed. `run` raises AssertionError if a rule is broken."""
+
+    def __init__(self, seed: int, directory: Path) -> None:
+        self._cluster = cluster = Cluster(seed)
+        self._location = Folder(directory)
+        bodies = [_Bodies() for _ in range(PARTITIONS)]
+        for witness, rules in zip(cluster.witnesses.values(), bodies, strict=True):
+            witness.rules = rules
+        self._jobs = Jobs(
+            cluster.metadata, cluster.rng, lambda at, one: bodies[at].by_sequence[one.sequence]
+        )
+        self.counts = self._jobs.counts
+
+    def run(self) -> Counter[str]:
+        cluster, jobs = self._cluster, self._jobs
+        with cluster.plan.queues.constants():
+            cluster.start_nodes()
+            cluster.spawn(self._start_clients())
+            cluster.wait_for(lambda: len(jobs.steps) >= JOBS, "the jobs do not start")
+            cluster.chaos.start()
+            for number in range(BACKUPS):
+                is_killed = cluster.rng.random() < 0.3
+                self._back_up(f"b{number}", cluster.rng.randrange(2, 14) if is_killed else None)
+            cluster.chaos.end()
+            cluster.sleep(1_000.0)
+            # An attempt can still meet a queue that is deleted and created again.
+            attempts = (self._back_up(f"last{number}", None) for number in range(ATTEMPTS_MAX))
+            assert any(attempts), "backups fail without any fault"
+            self._back_up("abandoned", 5)
+            jobs.is_running = False
+            self._check_nothing_is_pinned()
+        return self.counts
+
+    def _start_clients(self) -> Client:
+        jobs = self._jobs
+        for name, settings in SETTINGS.items():
+            yield from jobs.create(name, settings)
+        for _ in range(JOBS):
+            yield from jobs.start_job()
+        for client in (jobs.janitor(), jobs.recreator()):
+            self._cluster.spawn(client)
+        for _ in range(CONSUMERS):
+            self._cluster.spawn(jobs.consumer())
+
+    def _back_up(self, name: str, requests: int | None) -> bool:
+        """Take and check a backup. Return False if it has reported a failure, or was killed."""
+        cluster, jobs = self._cluster, self._jobs
+        accepted, ended, elections = list(jobs.steps), set(jobs.ended), cluster.elections
+        try:
+            made = create_backup(self._location, "sim", SimSource(cluster, name, requests))
+        except Killed:
+            self.counts["killed"] += 1
+            return False
+        except Unavailable as error:
+            if "created again" not in error.message and MARK_LOST not in error.message:
+                raise
+            self.counts["failed"] += 1
+            return False
+        reached = {job: jobs.steps[job] for job in accepted}
+        Restored(self._location.child(made.name)).check(reached, ended)
+        self.counts["restored"] += 1
+        self.counts["restored_after_failover"] += cluster.elections > elections
+        self.counts["restored_with_files"] += any(part.payloads for part in made.parts)
+        self.counts["acks_during_backups"] += len(jobs.ended) - len(ended)
+        return True
+
+    def _check_nothing_is_pinned(self) -> None:
+        cluster = self._cluster
+        assert any(machine.marks for machine in cluster.replicas())
+        cluster.sleep(TTL_MS + 1_500.0)
+        cluster.wait_for(cluster._has_converged, "the replicas do not converge")
+        for machine in cluster.replicas():
+            assert not machine.marks, f"the marks {list(machine.marks)} have not expired"
+            assert not machine.pinned_totals.memory
+            machine.check_invariants()
