@@ -8,6 +8,8 @@ from collections.abc import Callable
 from itertools import count
 from typing import Final
 
+from msgspec.structs import replace
+
 from dss.server.core.metadata.commands import DeleteQueue, PutQueue, QueueEntry
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.queues.commands import (
@@ -28,14 +30,14 @@ from dss.server.core.queues.commands import (
 from dss.server.services.queues.replicas.reconcile import configure
 from simulation.backups.cluster import PARTITIONS, Client
 
-_COMMON: Final = {"visibility_ms": 1_000, "dedup_window_ms": 3_600_000}
+_PLAIN: Final = QueueSettings(visibility_ms=1_000, dedup_window_ms=3_600_000)
 SETTINGS: Final = {
-    "dead": QueueSettings(**_COMMON),
-    "plain": QueueSettings(**_COMMON),
-    "ordered": QueueSettings(**_COMMON, ordered=True),
-    "history": QueueSettings(**_COMMON, history_ms=60_000),
-    "fair": QueueSettings(**_COMMON, fair=True, partitions=1),
-    "failing": QueueSettings(**_COMMON, max_deliveries=1, dead_letter_queue="dead"),
+    "dead": _PLAIN,
+    "plain": _PLAIN,
+    "ordered": replace(_PLAIN, ordered=True),
+    "history": replace(_PLAIN, history_ms=60_000),
+    "fair": replace(_PLAIN, fair=True, partitions=1),
+    "failing": replace(_PLAIN, max_deliveries=1, dead_letter_queue="dead"),
 }
 TARGETS: Final = tuple(SETTINGS)[1:]
 TEMPORARY: Final = "temporary"

@@ -102,7 +102,8 @@ class SimSource:
         if group in (META_GROUP, LOCK_GROUP):
             data = (self._cluster.metadata if group == META_GROUP else LockMachine()).snapshot()
             return Part(group, 1, 0, len(data), digest(data)), data
-        return self._at_leader(group, partial(self._export, group))
+        exported: tuple[Part, bytes] = self._at_leader(group, partial(self._export, group))
+        return exported
 
     def _export(
         self, group: int, node: SimNode, done: Callable[[tuple[Part, bytes]], None]
