@@ -149,15 +149,17 @@ class ExportKeys(GetMany):
 
 
 class ChangeHolds(msgspec.Struct, forbid_unknown_fields=True):
-    """Add a backup's hold on Celery's large messages (1), renew it (0) or remove it (-1)."""
+    """Change a backup's hold on Celery's large messages."""
 
     delta: Annotated[int, msgspec.Meta(ge=-1, le=1)]
+    """1 adds a hold, 0 renews it, and -1 removes it."""
 
 
 class Holds(msgspec.Struct):
-    """The number of backups that hold the large messages."""
+    """The holds on Celery's large messages."""
 
     holds: int
+    """The number of backups that have one."""
 
 
 class Increment(msgspec.Struct, forbid_unknown_fields=True):

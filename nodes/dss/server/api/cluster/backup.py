@@ -32,6 +32,7 @@ class MarkRequest(msgspec.Struct, forbid_unknown_fields=True):
 
     backup: Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z]{1,64}$", description=_BACKUP)]
     step: MarkStep
+    """`begin` creates the mark, `seal` excludes later messages, and `end` removes the mark."""
 
 
 def routes(host: Host, cluster_id: str) -> list[Route]:

@@ -826,9 +826,10 @@ class Restored(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Marked(msgspec.Struct, frozen=True, gc=False):
-    """The result of `MarkBackup`, with the log time at which the mark was created."""
+    """A backup's mark on a partition."""
 
     began_ms: int
+    """The log time at which the mark was created."""
 
 
 DeadHeaders = tuple[tuple[str, str], ...]
