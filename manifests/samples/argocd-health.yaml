@@ -53,7 +53,7 @@ data:
     end
     return health("Healthy", ready)
   resource.customizations.health.dss.io_DSSBackup: &ready |
-    local unfinished = {Running = "Progressing", Waiting = "Progressing", Suspended = "Suspended"}
+    local unfinished = {Running = "Progressing", Waiting = "Progressing"}
     if obj.status and obj.status.observedGeneration == obj.metadata.generation then
       for _, condition in ipairs(obj.status.conditions or {}) do
         if condition.type == "Ready" then

@@ -90,7 +90,7 @@ class Metrics:
         )  # fmt: skip
         self.backup_incomplete = Gauge(
             "dss_operator_backup_incomplete",
-            "1 if the last successful backup of a DSSBackup lacks cache values.",
+            "1 if the last backup that a DSSBackup stored lacks cache values.",
             ["namespace", "cluster", "backup"], registry=self.registry,
         )  # fmt: skip
         self._backup_gauges = (self.backup_success, self.backup_due, self.backup_incomplete)

@@ -102,6 +102,15 @@ _BACKLOG_NOTE: Final = """\
 _BACKUP_NOTE: Final = """\
 # Back up the cluster `demo` to a PVC every night. The PVC must fit `keep` + 1 copies of the
 # backlog. See docs/operations/backup.md.
+#
+# Most StorageClasses delete a volume with its namespace. So that the backups outlive it, give the
+# PVC a class with `reclaimPolicy: Retain`, or make a first backup and retain its volume:
+#
+#   kubectl dss backup
+#   volume=$(kubectl get pvc backups -o jsonpath='{.spec.volumeName}')
+#   kubectl patch pv "$volume" -p '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'
+#
+# The DSSBackup's condition VolumeRetained then becomes True.
 """
 _FULL_NOTE: Final = """\
 # Every field at its default, except for the ingress. See docs/reference/dsscluster.md.

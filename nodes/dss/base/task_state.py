@@ -92,4 +92,7 @@ def task_state_by_value(key: str, value: bytes, content_type: str) -> bool:
         return False
     # The application chooses the serializer, so only a field's name can identify a Celery result.
     is_celery_result = b"task_id" in value or value.startswith((LARGE_VALUE_START, CANCELLED_START))
-    return is_celery_result or _GENERATED_END.search(key) is not None
+    # A saved group has no such field. Its only field is `result`, which starts with the group's id.
+    group_id = key.partition("group/")[2]
+    is_celery_group = bool(group_id) and b"result" in value and group_id.encode() in value
+    return is_celery_result or is_celery_group or _GENERATED_END.search(key) is not None

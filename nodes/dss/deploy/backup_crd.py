@@ -13,6 +13,8 @@ from dss.deploy.crd import with_defaults
 
 KIND: Final = "DSSBackup"
 PLURAL: Final = "dssbackups"
+VOLUME_RETAINED: Final = "VolumeRetained"
+"""The condition that says whether the backups on a PVC would outlive their namespace."""
 
 
 def backup_of_resource(obj: dict[str, Any]) -> BackupSpec:
@@ -31,4 +33,6 @@ def backup_of_resource(obj: dict[str, Any]) -> BackupSpec:
         raise ConfigProblem(f"spec: {str(error).replace('$.', 'spec.')}.") from None
     if problem := step_problem(spec.schedule):  # Kubernetes would accept it.
         raise ConfigProblem(f"spec.schedule: {problem}.")
+    if both := set(spec.include) & set(spec.exclude):
+        raise ConfigProblem(f"spec.include and spec.exclude both have {min(both)}: remove one.")
     return spec

@@ -10,6 +10,14 @@ from msgspec import Meta
 from dss.base.limits import NAME_BYTES_MAX, SCOPE_PREFIXES_MAX
 from dss.deploy.spec import Name, PodTemplate, ResourcesSpec, SpecSection
 
+OPTIONS_VARIABLE: Final = "DSS_BACKUP_OPTIONS"
+"""The variable with further options of a backup pod's `dss backup`.
+
+The pod runs the cluster's image, which may be older than the operator. It would refuse these
+options as arguments, although they only ask for what such an image does anyway.
+"""
+ACCEPT_INCOMPLETE: Final = "--no-require-complete"
+
 _FOLDER: Final = r"[A-Za-z0-9_][-.A-Za-z0-9_]*"
 _CRON_FIELD: Final = r"[-0-9A-Za-z*?,/]+"
 
@@ -57,6 +65,15 @@ class BackupLocation(SpecSection, frozen=True, kw_only=True):
             extra={"message": "a path like team/dss, without a leading or trailing '/'"},
         ),
     ] = ""
+
+
+class RestoreSource(BackupLocation, frozen=True, kw_only=True):
+    """One backup on a PersistentVolumeClaim or in an S3 bucket."""
+
+    require_complete: Annotated[
+        bool | None,
+        Meta(description="Refuse a backup that lacks cache values. Unset means true."),
+    ] = None
 
 
 class BackupSpec(SpecSection, frozen=True, kw_only=True):
@@ -109,6 +126,15 @@ class BackupSpec(SpecSection, frozen=True, kw_only=True):
         list[Literal["results", "sessions", "cache"]],
         Meta(
             max_length=3,
-            description="Also save the task results, Django's sessions, or the whole cache.",
+            description="Also save all keys that are named like results, Django's sessions, or "
+            "the whole cache.",
         ),
     ] = msgspec.field(default_factory=list)
+    exclude: Annotated[
+        list[Literal["results"]], Meta(max_length=1, description="Do not save task results.")
+    ] = msgspec.field(default_factory=list)
+    # The CRD has no default for this field, because an older operator would refuse that value.
+    require_complete: Annotated[
+        bool | None,
+        Meta(description="Fail a backup that lacks cache values. Unset means true."),
+    ] = None

@@ -17,11 +17,11 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
-from dss.deploy.backup_crd import KIND, PLURAL, backup_of_resource
+from dss.deploy.backup_crd import KIND, PLURAL, VOLUME_RETAINED, backup_of_resource
 from dss.deploy.kube.backup import BACKUP_LABEL, Backup, backup_cron_job, backup_job
 from dss.deploy.kube.override_checks import template_problems
 from dss.deploy.model import DSSCluster
-from dss_operator.backup import adoption, report
+from dss_operator.backup import adoption, destination, report
 from dss_operator.backup.runs import STOP_DEADLINE_S, Run, run_of
 from dss_operator.clients.events import Event, event_body
 from dss_operator.clients.kube import CLUSTERS, EVENTS, PODS, Api, ApiError, LeaseNotHeld
@@ -31,7 +31,15 @@ from dss_operator.observe.observe import read_resource
 from dss_operator.observe.pod_problems import STARTUP_GRACE_S, describe_event
 from dss_operator.plan.compare import differences
 from dss_operator.plan.plan import DECLARED, DIGEST_CHARS
-from dss_operator.state import CLUSTER_LABEL, Object, Resource, ever_ready, owner_uid, unix
+from dss_operator.state import (
+    CLUSTER_LABEL,
+    Object,
+    Resource,
+    condition_of,
+    ever_ready,
+    owner_uid,
+    unix,
+)
 from dss_operator.status import uses_https
 from dss_operator.status.ready import State, state_of, with_state
 
@@ -56,6 +64,8 @@ class BackupController:
         """The time of the next reconcile of each idle DSSBackup, by (UID, generation)."""
         self._settled: set[str] = set()
         """The UIDs of the finished one-off DSSBackups whose Jobs have all ended."""
+        self._volumes: dict[tuple[str, str], State] = {}
+        """The volumes that this round has checked, by (namespace, PVC). Backups share PVCs."""
 
     async def run(self) -> None:
         while True:
@@ -66,6 +76,7 @@ class BackupController:
     async def reconcile(self) -> None:
         """Reconcile each DSSBackup that is due. Errors are logged, not raised."""
         now = self._deps.clock()
+        self._volumes.clear()
         self._idle_until = {key: at for key, at in self._idle_until.items() if at > now}
         for namespace in self._deps.settings.watch_namespaces or ("",):
             for obj in await self._list(namespace):
@@ -115,7 +126,7 @@ class BackupController:
         saved = (meta.get("annotations") or {}).get(adoption.LAST_SUCCESS, "")
         status = adoption.with_saved_result(status, backup, saved)
         if backup.uid in self._settled and report.is_finished(backup, obj.get("status") or {}):
-            await self._write(obj, status, state_of(status))
+            await self._write(obj, status, state_of(status), await self._volume_state(backup))
             await self._save_result(backup, status, saved)
             return False
         self._settled.discard(backup.uid)
@@ -128,6 +139,7 @@ class BackupController:
             self._deps.metrics.forget_backup(backup.namespace, backup.name)
             return False  # the operator that manages a cluster also manages its backups
         runs: list[Run] = []
+        missing: list[str] = []
         obstacle = None
         try:
             cron_job = await self._cron_job(backup)
@@ -135,6 +147,8 @@ class BackupController:
             status = report.with_finished_runs(status, runs)
             if not report.is_finished(backup, status):
                 obstacle = await self._converge(backup, cluster, cron_job, runs)
+                if obstacle is None and cluster is not None and not spec.suspend:
+                    missing = await self._missing(backup, cluster, status)
         except ApiError as error:
             if error.status not in _REFUSALS:
                 raise
@@ -142,15 +156,43 @@ class BackupController:
                 obstacle = State("Refused", error.message)
         due = report.due_at(backup, status, meta["creationTimestamp"])
         overdue = due is not None and self._deps.wall() > due
-        state = obstacle or report.choose_state(backup, status, runs, overdue=overdue)
+        if obstacle and spec.suspend and obstacle.reason != "Refused":
+            obstacle = report.SUSPENDED  # It needs no cluster until it is resumed.
+        state = obstacle or report.choose_state(
+            backup, status, runs, overdue=overdue, missing=missing
+        )
         self._update_metrics(backup, status, due)
-        await self._write(obj, status, state)
+        await self._write(obj, status, state, await self._volume_state(backup))
         await self._stop_lingering(backup, runs)
         await self._save_result(backup, status, saved)
         active = any(run.active for run in runs)
         if report.is_finished(backup, status) and not active:
             self._settled.add(backup.uid)
         return state.reason == "Running" or active
+
+    async def _missing(self, backup: Backup, cluster: Resource, status: Object) -> list[str]:
+        """Describe what the backup's pod lacks.
+
+        The Job or CronJob exists regardless, so that it works as soon as the objects appear.
+        """
+        assert cluster.spec is not None
+        backup = msgspec.structs.replace(backup, https=uses_https(cluster))
+        pod = backup_job(backup, cluster.spec)["spec"]["template"]["spec"]
+        missing = await destination.missing_objects(self._kube, backup.namespace, pod)
+        # An admission webhook may add credentials that the operator cannot see. A success proves
+        # that, and the Job of a one-off backup finds out at once.
+        if not missing and backup.spec.schedule and report.SUCCESS not in status:
+            return await destination.missing_credentials(self._kube, backup, pod)
+        return missing
+
+    async def _volume_state(self, backup: Backup) -> State | None:
+        """Return the state of the condition VolumeRetained, or None for a backup to S3."""
+        if not backup.spec.to.claim_name:
+            return None
+        key = (backup.namespace, backup.spec.to.claim_name)
+        if key not in self._volumes:
+            self._volumes[key] = await destination.volume_state(self._kube, *key)
+        return self._volumes[key]
 
     async def _stop_lingering(self, backup: Backup, runs: list[Run]) -> None:
         """Stop the Jobs and pods that outlive their backup container.
@@ -294,19 +336,26 @@ class BackupController:
         labels = (backup.namespace, backup.spec.cluster, backup.name)
         if success := status.get(report.SUCCESS):
             metrics.backup_success.labels(*labels).set(unix(success["at"]))
-            metrics.backup_incomplete.labels(*labels).set("cacheError" in success)
+        if success or report.FAILURE in status:
+            metrics.backup_incomplete.labels(*labels).set(report.is_incomplete(status))
         if due is None:
             metrics.backup_due.remove_by_labels({"namespace": labels[0], "backup": backup.name})
         else:
             metrics.backup_due.labels(*labels).set(due)
 
-    async def _write(self, obj: Object, status: Object, state: State) -> None:
+    async def _write(
+        self, obj: Object, status: Object, state: State, volume: State | None = None
+    ) -> None:
         """Write a DSSBackup's status if it changed.
 
         `state` is the reason and message of the Ready condition. If they changed, emit an Event.
+        `volume` is the same for the condition VolumeRetained.
         """
         meta, previous = obj["metadata"], obj.get("status") or {}
-        status = with_state(status, state, meta["generation"], self._deps.wall(), report.GOOD)
+        generation, now = meta["generation"], self._deps.wall()
+        status = with_state(status, state, generation, now, report.GOOD)
+        if volume is not None:
+            status["conditions"].append(report.volume_condition(volume, previous, generation, now))
         if status == previous:
             return
         kind = {"apiVersion": BACKUPS.api_version, "kind": KIND}
@@ -314,6 +363,9 @@ class BackupController:
         await self._kube.apply_status(kind | {"metadata": identity, "status": status}, BACKUPS)
         if state != state_of(previous):
             await self._emit(kind | identity, state, warning=state.reason in report.ALARMING)
+        reported = condition_of(previous, VOLUME_RETAINED).get("message")
+        if volume and volume.reason in report.VOLUME_AT_RISK and volume.message != reported:
+            await self._emit(kind | identity, volume, warning=True)
         note = report.previous_clusters_note(status)
         if note and note != report.previous_clusters_note(previous):
             await self._emit(kind | identity, State("PreviousCluster", note), warning=True)

@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from dss.deploy.backup_spec import ACCEPT_INCOMPLETE, OPTIONS_VARIABLE
 from dss.deploy.kube.backup import CONTAINER, FOLDER, MADE_FROM
 from dss_operator.observe.pod_problems import describe_pod
 from dss_operator.state import Object, owner_uid
@@ -32,13 +33,15 @@ class Run(msgspec.Struct, kw_only=True):
     uid: str
     made_from: str
     created_at: str
+    requires_complete: bool
+    """True if the Job has failed when its backup lacks cache values."""
     state: Literal["waiting", "running", "succeeded", "failed"] = "waiting"
     finished_at: str = ""
-    """When the backup succeeded or the Job failed (RFC 3339), or "" until then."""
+    """When the last attempt ended or the Job failed (RFC 3339), or "" until then."""
     active: bool = True
     """True until Kubernetes marks the Job as complete or failed."""
     lingers: bool = False
-    """True if the backup succeeded, but the Job would keep running or would retry."""
+    """True if the result is final, but the Job would keep running or would retry."""
     lingering_pods: list[str] = []
     """The pods whose backup container failed, but whose sidecars keep the Job from retrying."""
     problem: str = ""
@@ -79,7 +82,7 @@ def run_of(job: Object, pods: Sequence[Object]) -> Run:
     notes = meta.get("annotations") or {}
     run = Run(
         job=meta["name"], uid=meta["uid"], made_from=notes.get(MADE_FROM, ""),
-        created_at=meta["creationTimestamp"],
+        created_at=meta["creationTimestamp"], requires_complete=_requires_complete(job),
     )  # fmt: skip
     own = [pod for pod in pods if owner_uid(pod) == run.uid]
     for pod in sorted(own, key=lambda pod: pod["metadata"]["creationTimestamp"]):
@@ -92,7 +95,27 @@ def run_of(job: Object, pods: Sequence[Object]) -> Run:
             run.finished_at = run.finished_at or condition["lastTransitionTime"]
             if run.state != "succeeded":
                 run.state = "succeeded" if condition["type"] == "Complete" else "failed"
+    if run.state == "succeeded" and run.cache_error and run.requires_complete:
+        # An older node image exits with 0 after an incomplete backup.
+        run.state, run.end_reason = "failed", ""
+        run.problem = incomplete_message(run.path, run.cache_error)
     return run
+
+
+def _requires_complete(job: Object) -> bool:
+    return not any(
+        variable["name"] == OPTIONS_VARIABLE and ACCEPT_INCOMPLETE in variable.get("value", "")
+        for container in job["spec"]["template"]["spec"]["containers"]
+        for variable in container.get("env", ())
+    )
+
+
+def incomplete_message(path: str, cause: str) -> str:
+    """Explain why a backup that was stored counts as failed."""
+    return (
+        f"{path} is incomplete: it lacks cache values, such as results and revocations. Repair "
+        f"the cache, or set spec.requireComplete: false. The cause: {cause}"
+    )
 
 
 def _add_attempt(run: Run, pod: Object, folder: str) -> None:
@@ -104,7 +127,8 @@ def _add_attempt(run: Run, pod: Object, folder: str) -> None:
     }
     ended = exits.get(CONTAINER, {})
     line = _last_line(ended.get("message", ""))
-    if ended.get("exitCode") == 0 or line.name:
+    is_stored = bool(line.name) and not (line.cache_error and run.requires_complete)
+    if ended.get("exitCode") == 0 or is_stored:
         _add_success(run, line, folder)
         # The kubelet's clock may be behind the API server's.
         run.finished_at = max(ended.get("finishedAt") or "", meta["creationTimestamp"])
@@ -114,7 +138,11 @@ def _add_attempt(run: Run, pod: Object, folder: str) -> None:
     elif run.state != "succeeded":
         if status.get("phase") in ("Running", "Succeeded"):
             run.state = "running"
-        run.problem = _problem(pod, ended, line) or run.problem
+        if line.cache_error:
+            run.cache_error = line.cache_error
+            run.problem = incomplete_message(f"{folder}/{line.name}", line.cache_error)
+        else:
+            run.problem = _problem(pod, ended, line) or run.problem
         stopping = pod.get("spec", {}).get("activeDeadlineSeconds") == STOP_DEADLINE_S
         if ended and not all(exits.values()) and status.get("phase") != "Failed" and not stopping:
             run.lingering_pods.append(meta["name"])

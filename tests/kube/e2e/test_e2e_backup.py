@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 
@@ -9,7 +10,7 @@ import pytest
 from e2e_backups import PVC, back_up, make, plugin, plugin_json, remove_backups, wait_for_backup
 from e2e_dss import Cluster, Ledger, small_spec
 from e2e_faults import full, require_env
-from e2e_kubectl import KubectlFailed, Object, log, pod_ready
+from e2e_kubectl import KubectlFailed, Object, condition, log, pod_ready
 from e2e_operator import NODE_IMAGE
 
 from helpers.waiting import wait_until
@@ -17,6 +18,7 @@ from helpers.waiting import wait_until
 pytestmark = pytest.mark.kube
 
 KEYS = {"AWS_ACCESS_KEY_ID": "dss-test", "AWS_SECRET_ACCESS_KEY": "dss-test-secret"}
+CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
 
 
 def restore(copy: Cluster, ledger: Ledger, place: Object, replicas: int = 1) -> None:
@@ -40,8 +42,7 @@ def restore(copy: Cluster, ledger: Ledger, place: Object, replicas: int = 1) -> 
 def ledger(demo: Cluster) -> Iterator[Ledger]:
     """Write test data to the demo cluster, and create a PVC for its backups."""
     demo.wait_settled()
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    make(demo, "PersistentVolumeClaim", "backups", spec=spec)
+    make(demo, "PersistentVolumeClaim", "backups", spec=CLAIM)
     found = Ledger(demo, "backup")
     found.write(2, 20)
     yield found
@@ -93,7 +94,7 @@ def test_mistyped_pvc_corrected__backed_up_and_restored_under_another_name(
     back_up(demo, "rare", to=PVC, schedule="0 0 1 1 *", suspend=True)
     back_up(demo, "once", to={"claimName": "typo"})
     wait_for_backup(demo, "rare", "Suspended")
-    wait_for_backup(demo, "once", "Stalled", '"typo" not found')
+    wait_for_backup(demo, "once", "MissingDependency", "typo does not exist")
     began = time.monotonic()
     back_up(demo, "once", to=PVC)
     made = wait_for_backup(demo, "once", "Succeeded")["lastSuccessfulBackup"]
@@ -105,6 +106,84 @@ def test_mistyped_pvc_corrected__backed_up_and_restored_under_another_name(
     copy.patch({"restoreFrom": None})
     copy.wait_settled()
     assert {pod["metadata"]["uid"] for pod in copy.pods().values()} == before
+
+
+def test_schedule_lacks_its_pvc_or_keys__is_not_ready_until_they_exist_or_it_is_suspended(
+    demo: Cluster, ledger: Ledger
+) -> None:
+    yearly, s3 = "0 0 1 1 *", {"bucket": "dss", "secretName": "half"}
+    make(demo, "Secret", "half", stringData={"AWS_ACCESS_KEY_ID": "dss-test"})
+    back_up(demo, "claim", to={"claimName": "late"}, schedule=yearly)
+    back_up(demo, "keys", to={"s3": s3}, schedule=yearly)
+    wait_for_backup(demo, "claim", "MissingDependency", "late does not exist")
+    wait_for_backup(demo, "keys", "MissingDependency", "AWS_SECRET_ACCESS_KEY")
+    make(demo, "PersistentVolumeClaim", "late", spec=CLAIM)
+    back_up(demo, "keys", to={"s3": s3}, schedule=yearly, suspend=True)
+    wait = ("wait", "--for=condition=Ready", "--timeout=120s", "dssbackup/claim", "dssbackup/keys")
+    demo.kubectl("-n", demo.namespace, *wait, timeout_s=260)
+    wait_for_backup(demo, "keys", "Suspended")
+
+
+def test_namespace_is_deleted__the_retained_backup_is_found_and_restored(demo: Cluster) -> None:
+    kubectl = demo.kubectl
+    lost = Cluster(kubectl, "lost", f"{demo.namespace}-lost")
+    spec = small_spec(image=NODE_IMAGE, reclaim="Delete", tls={"enabled": False})
+    volume = ""
+
+    def patch_volume(**fields: object) -> None:
+        kubectl("patch", "pv", volume, "--type=merge", "-p", json.dumps({"spec": fields}))
+
+    def retention() -> str:
+        backup = kubectl.get("-n", lost.namespace, "dssbackup", "first")
+        return condition(backup, "VolumeRetained", "reason")
+
+    kubectl.delete_namespace(lost.namespace)
+    kubectl.namespace(lost.namespace)
+    try:
+        lost.apply(spec)
+        lost.wait()
+        written = Ledger(lost, "lost")
+        written.write(0, 20)
+        make(lost, "PersistentVolumeClaim", "backups", spec=CLAIM)
+        made = plugin(lost, "backup", "first", "--claim=backups")
+        assert (made.returncode, "deleting the namespace" in made.stderr) == (0, True), made.stderr
+        assert retention() == "DeletedWithNamespace"
+        volume = kubectl.get("-n", lost.namespace, "pvc", "backups")["spec"]["volumeName"]
+        patch_volume(persistentVolumeReclaimPolicy="Retain")
+        wait_until("the volume is retained", lambda: retention() == "Retained", 120, every_s=2)
+
+        lost.close()
+        kubectl.delete_namespace(lost.namespace)
+        kubectl.namespace(lost.namespace)
+        patch_volume(claimRef={"uid": None, "resourceVersion": None})
+        make(lost, "PersistentVolumeClaim", "backups", spec=CLAIM)
+        listed = plugin_json(lost, "backups", "--claim=backups", f"--image={NODE_IMAGE}")
+        (backup,) = listed["backups"]
+        assert (backup["state"], backup["messages"]) == ("complete", 20)
+
+        folder, _, name = backup["path"].rpartition("/")
+        lost = Cluster(kubectl, "guess", lost.namespace)
+        lost.apply(spec | {"restoreFrom": PVC | {"path": folder}})
+        wait_until(
+            "the status lists the backup",
+            lambda: f"{name} (20 messages)" in lost.condition("Restored", "message"),
+            400,
+            every_s=2,
+        )
+        lost.delete()
+
+        lost = Cluster(kubectl, "found", lost.namespace)
+        lost.apply(spec | {"restoreFrom": PVC | {"path": backup["path"]}})
+        lost.wait("Restored")
+        lost.wait()
+        kept = Ledger(lost, "kept", sent=set(written.sent))
+        kept.queue = written.queue
+        kept.check()
+    finally:
+        lost.close()
+        if volume:
+            patch_volume(persistentVolumeReclaimPolicy="Delete")
+        kubectl.delete_namespace(lost.namespace, wait_s=0)
 
 
 @full

@@ -9,12 +9,17 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from celery import Celery
+from dramatiq import Message
 
+import dss.celery as _  # noqa: F401 - registers the backend
 from dss.client import sync
+from dss.dramatiq import DssResultBackend
 from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
 from dss.server.storage.cache_files import CACHE_SEED_NAME
+from dss.testing import run_until_empty
 from helpers.processes.dss_up import dss, request
 from helpers.processes.nodes import NodeProcesses
 
@@ -33,11 +38,11 @@ def cluster_at(path, counts, **env):
         nodes.stop(signal.SIGKILL)
 
 
-def back_up(nodes, *options):
+def back_up(nodes, *options, exit_code=0):
     env = {"DSS_ENDPOINTS": nodes.url("lock-1")}
     to = str(nodes.data_dir / "backups")
     made = dss("backup", "--to", to, "--json", *options, env=env, timeout=120)
-    assert made.returncode == 0, made.stderr
+    assert made.returncode == exit_code, made.stderr
     return json.loads(made.stdout) | {"stderr": made.stderr}
 
 
@@ -78,7 +83,7 @@ def backups(tmp_path_factory):
             client.cache.set("keep/tagged", "text", ttl=5_000, tags=["pages"])
         complete = back_up(nodes, "--cache-prefix", "keep/")
         nodes.kill("cache-1")
-        return complete, back_up(nodes, "--keep", "1", "--wait", "5")
+        return complete, back_up(nodes, "--keep", "1", "--wait", "5", exit_code=1)
 
 
 def test_cache_outage__is_reported_and_retention_keeps_the_last_complete_backup(backups):
@@ -87,7 +92,8 @@ def test_cache_outage__is_reported_and_retention_keeps_the_last_complete_backup(
     assert "cannot reach a cache node" in partial["cache_error"]
     assert "lacks cache values" in partial["stderr"]
     assert partial["deleted"] == []
-    assert "lacks cache values" in dss("restore", "--from", partial["location"], "--check").stderr
+    checked = dss("restore", "--from", partial["location"], "--check")
+    assert (checked.returncode, "lacks cache values" in checked.stderr) == (1, True)
 
 
 @pytest.mark.smoke
@@ -136,3 +142,53 @@ def test_cluster_without_queue_nodes__gets_its_values_back(tmp_path):
         wait_until_restored(nodes)
         with sync.connect(nodes.endpoints()) as client:
             assert client.cache.get("session") == 1
+
+
+@contextmanager
+def result_backends(nodes, client):
+    """Yield Celery applications and Dramatiq backends, with default and custom namespaces."""
+    apps = []
+    for namespace, prefix in (("", ""), ("shop", ""), ("shop", "{eu}:")):
+        url = f"{nodes.url('cache-1').replace('http', 'dss')}/{namespace}"
+        app = Celery(backend=url, set_as_current=False)
+        app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
+        apps.append(app)
+    try:
+        yield apps, [DssResultBackend(client, namespace=name) for name in ("dramatiq", "shop")]
+    finally:
+        for app in apps:
+            app.close()
+
+
+def charge_task(client):
+    worker = sync.Worker(client)
+    return worker, worker.task("charge", result_ttl=5_000)(lambda order: f"receipt-{order}")
+
+
+def test_default_backup__restores_every_integrations_results_but_no_cached_value(tmp_path):
+    message, large = Message("default", "mail", (), {}, {}), "x" * 3 * 2**20
+    with cluster_at(tmp_path / "old", (1, 1, 1)) as nodes:
+        nodes.start()
+        with sync.connect(nodes.endpoints()) as client, result_backends(nodes, client) as both:
+            worker, charge = charge_task(client)
+            task_id = charge.send(42)
+            run_until_empty(worker)
+            for app in both[0]:
+                app.backend.mark_as_done("order-7", "paid")
+                app.backend.mark_as_done("report", large)
+                app.GroupResult("batch-7", [app.AsyncResult("order-7")]).save()
+            for backend in both[1]:
+                backend.store_result(message, "sent", 5_000_000)
+            client.cache.set("shop/task/7", {"title": "a cached row"})
+        backup = back_up(nodes)
+    with cluster_at(tmp_path / "new", (1, 1, 1)) as nodes:
+        seed(nodes, backup, "lock-1", "queue-1")
+        nodes.start()
+        wait_until_restored(nodes)
+        with sync.connect(nodes.endpoints()) as client, result_backends(nodes, client) as both:
+            assert charge_task(client)[1].result(task_id, wait=10) == "receipt-42"
+            for app in both[0]:
+                assert app.AsyncResult("report").result == large
+                assert [each.result for each in app.GroupResult.restore("batch-7")] == ["paid"]
+            assert [backend.get_result(message) for backend in both[1]] == ["sent", "sent"]
+            assert client.cache.get("shop/task/7") is None

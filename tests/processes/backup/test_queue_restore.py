@@ -18,9 +18,11 @@ from dss.cli.backup.target_queue import TargetQueue
 from dss.cli.common.http import CliError
 from dss.cli.main import main
 from dss.client import sync
+from dss.server.backup.archive import read_manifest
 from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
+from dss.server.storage.manifest import MANIFEST_NAME, encode_manifest
 from helpers.processes.dss_up import request
 from helpers.processes.nodes import NodeProcesses
 
@@ -200,6 +202,22 @@ def test_large_messages__get_their_chunks_back_and_a_copy_gets_its_own(nodes, cl
             [message] = client.queue(name).receive()
             assert (message.data == stub) == (name == "large")
             assert client.cache.get(key.format(message.data.split()[1].decode())) == b"data"
+
+
+def test_incomplete_backup__is_refused_only_for_a_queue_that_lacks_message_bodies(nodes, cli):
+    nodes.fill("small", [{"body": 1}])
+    nodes.fill("bodiless", [])
+    with sync.connect(nodes.endpoints()) as client:
+        client.queue("bodiless").send(b"\0dss-large " + b"b" * 32 + b" 4\ntask")
+    cli.back_up()
+    folder = Folder(Path(cli.backup))
+    manifest = msgspec.structs.replace(read_manifest(folder), cache_error="no primary")
+    folder.write(MANIFEST_NAME, encode_manifest(manifest))
+    assert cli.restore("small", "--as", "small-copy")["added"] == 1
+    copy = ("bodiless", "--as", "bodiless-copy")
+    assert "backup_incomplete" in cli.restore(*copy, code=1)
+    assert request("GET", f"{nodes.url('queue-1')}/v1/queues/bodiless-copy").status == 404
+    assert cli.restore(*copy, "--no-require-complete")["added"] == 1
 
 
 def test_unknown_name_or_damaged_backup__nothing_is_written(nodes, cli):

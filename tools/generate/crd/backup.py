@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dss.deploy.backup_crd import KIND
+from dss.deploy.backup_crd import KIND, VOLUME_RETAINED
 from dss.deploy.backup_spec import BackupSpec
 from tools.generate.crd.cluster import definition
 from tools.generate.crd.rules import BACKUP_ROOT_RULES, BACKUP_RULES
@@ -48,13 +48,14 @@ def _status() -> Schema:
         "path": success["path"],
         "messages": count("The number of queue messages in the backup."),
     }
-    return ready_status(
+    failure = ended | {
+        "message": text("The cause of the failure."),
+        "cacheError": text("Why the backup lacks cache values, if that is the cause."),
+    }
+    status = ready_status(
         {
             "lastSuccessfulBackup": {"type": "object", "properties": success},
-            "lastFailure": {
-                "type": "object",
-                "properties": ended | {"message": text("The cause of the failure.")},
-            },
+            "lastFailure": {"type": "object", "properties": failure},
             "previousClusters": {
                 "type": "array",
                 "description": "The last backup of each previous cluster with this name, newest "
@@ -64,6 +65,9 @@ def _status() -> Schema:
             },
         }
     )
+    condition = status["properties"]["conditions"]["items"]["properties"]
+    condition["type"] = text(f"The condition type: Ready, or {VOLUME_RETAINED} for a PVC.")
+    return status
 
 
 def ready_status(properties: Schema) -> Schema:

@@ -1,4 +1,4 @@
-"""Downloads control state and other chosen keys from the cache nodes, for `dss backup`."""
+"""Downloads control state, results and other chosen keys from the cache nodes, for `dss backup`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import msgspec
 from dss.base.control_keys import is_needed_by_tasks
 from dss.base.errors import Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
+from dss.base.task_state import task_state_by_name, task_state_by_value
 from dss.cli.common.cache_requests import cache_request
 from dss.cli.common.http import CliError, HttpClient, Problem, Response, query
 from dss.server.storage.cache_files import SavedValue
@@ -33,20 +34,45 @@ def kind_of(key: str) -> str:
     return "results" if _RESULT.match(key) else "sessions" if _SESSION.match(key) else "cache"
 
 
+def _is_result(key: str, saved: SavedValue | None = None) -> bool | None:
+    """Return whether a key holds a task's result, or None if only its value can tell.
+
+    An application may cache a row under a name like `shop/task/7`. A default backup must omit that
+    value, because a restore would bring it back outdated.
+    """
+    if kind_of(key) != "results":
+        return False
+    by_name = task_state_by_name(key)
+    if by_name is None and saved is not None:
+        return task_state_by_value(key, saved.value, saved.content_type)
+    return by_name
+
+
 class CacheFetcher:
-    """Yields the keys that tasks need and those that the user chose, or raises Unavailable.
+    """Yields the keys that tasks need, results and the user's choice, or raises Unavailable.
+
+    Args:
+        kinds: the values of --include.
+        with_results: False to save only the results that have one of the `prefixes`.
 
     Attributes:
-        omitted: the number of keys with results, and with sessions, that were not chosen.
+        omitted: how many keys were not saved, by the value of --include that would save them.
     """
 
     def __init__(
-        self, client: HttpClient, prefixes: Sequence[str], wait_s: float, kinds: Sequence[str] = ()
+        self,
+        client: HttpClient,
+        prefixes: Sequence[str],
+        wait_s: float,
+        kinds: Sequence[str] = (),
+        *,
+        with_results: bool = True,
     ) -> None:
         self.omitted: Counter[str] = Counter()
         self._kinds = kinds
+        self._with_results = with_results
         self._client = client
-        self._prefixes = ("",) if "cache" in kinds else tuple(prefixes)
+        self._prefixes = tuple(prefixes)
         self._retry_s = min(wait_s, RETRY_S_MAX)
         self._has_skipped = False
 
@@ -55,22 +81,29 @@ class CacheFetcher:
         try:
             while after is not None:
                 page = self._request("GET", f"/v1/cache:keys{query(after=after)}").json()
-                yield from self._values(self._select(page["keys"]))
+                for saved in self._values([key for key in page["keys"] if self._selects(key)]):
+                    if self._selects(saved.key, saved):
+                        yield saved
                 after = page["next"]
         except (CliError, msgspec.MsgspecError) as error:
             raise Unavailable(str(error)) from error
         if self._has_skipped:
-            raise Unavailable("saving other keys than control state needs newer cache nodes")
+            raise Unavailable("saving other keys than those of tasks needs newer cache nodes")
 
-    def _select(self, keys: list[str]) -> list[str]:
-        chosen = []
-        for key in keys:
-            kind = kind_of(key)
-            if kind in self._kinds or key.startswith(self._prefixes) or is_needed_by_tasks(key):
-                chosen.append(key)
-            elif kind != "cache":
-                self.omitted[kind] += 1
-        return chosen
+    def _selects(self, key: str, saved: SavedValue | None = None) -> bool:
+        """Return True to save a key or, before its value is known, to read it. Count the rest."""
+        if key.startswith(self._prefixes) or is_needed_by_tasks(key):
+            return True
+        kind = kind_of(key)
+        is_included = kind in self._kinds or "cache" in self._kinds
+        is_result = _is_result(key, saved)
+        if is_result is None:
+            return self._with_results or is_included
+        if is_result:
+            return self._with_results
+        if not is_included and kind != "cache":
+            self.omitted[kind] += 1
+        return is_included
 
     def _values(self, keys: list[str]) -> Iterator[SavedValue]:
         while keys:
@@ -86,8 +119,7 @@ class CacheFetcher:
             keys = keys[len(found) :]
 
     def _from_older_node(self, key: str) -> SavedValue | None:
-        # A plain read hides a value's tags, and without them it could never be invalidated.
-        if not is_needed_by_tasks(key):
+        if not is_needed_by_tasks(key) and _is_result(key) is False:
             self._has_skipped = True
             return None
         try:
@@ -97,7 +129,12 @@ class CacheFetcher:
                 raise
             return None
         ttl_ms, now_ms = int(response.headers.get("dss-ttl-ms", 0)), time.time_ns() // 1_000_000
-        return SavedValue(key, response.body, response.headers["content-type"], ttl_ms, now_ms)
+        saved = SavedValue(key, response.body, response.headers["content-type"], ttl_ms, now_ms)
+        if is_needed_by_tasks(key) or _is_result(key, saved):
+            return saved
+        # A plain read hides a value's tags, and without them it could never be invalidated.
+        self._has_skipped |= self._selects(key, saved)
+        return None
 
     def _request(self, method: str, path: str, body: Any = None) -> Response:
         deadline_s = time.monotonic() + self._retry_s

@@ -11,11 +11,13 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
+from typing import Final
 
-from dss.base.errors import EXIT_FAILED, DssError, StorageFailed
+from dss.base.errors import DssError, Invalid, StorageFailed
 from dss.base.limits import MIB
 from dss.cli.backup.cache_export import CacheFetcher
 from dss.cli.backup.group_states import StateFetcher
+from dss.cli.backup.listing import open_backup
 from dss.cli.common import connect
 from dss.cli.common.http import CliError, HttpClient
 from dss.cli.common.progress import progress_printer
@@ -29,13 +31,23 @@ from dss.server.config.nodes import NodeConfig
 from dss.server.storage.manifest import Manifest
 from dss.server.storage.seed import has_data
 
+_OMITTED: Final = {"results": "other values that are named like results", "sessions": "sessions"}
+"""What a backup lacks without each value of --include."""
+_BACKUP_REMEDY: Final = "Repeat it once the cache works, or add --no-require-complete"
+_RESTORE_REMEDY: Final = "Use another backup, or add --no-require-complete"
+_NODE_REMEDY: Final = f"{_RESTORE_REMEDY} (restoreFrom.requireComplete: false)"
+
 
 def backup(args: argparse.Namespace) -> int:
     """Create and verify a backup. Then, with --keep N, delete all but the latest N backups."""
+    included, with_results = args.include or (), not args.exclude
+    if "results" in included and not with_results:
+        raise Invalid("--include results contradicts --exclude results: remove one")
     location = open_location(args.to, os.environ)
     client = connect.http_client(args)
     states = StateFetcher(client, args.wait)
-    cache = CacheFetcher(client, args.cache_prefix or (), args.wait, args.include or ())
+    prefixes = args.cache_prefix or ()
+    cache = CacheFetcher(client, prefixes, args.wait, included, with_results=with_results)
     with _interrupt_on_sigterm():
         manifest = archive.create_backup(
             location,
@@ -46,14 +58,16 @@ def backup(args: argparse.Namespace) -> int:
             cache=cache if states.has_cache else (),
             progress=_progress("copied"),
         )
-    _warn_of_missing_cache(manifest)
     address = location.child(manifest.name).address
+    pruned = Pruned()
     try:
-        pruned = prune(location, manifest, args.keep) if args.keep else Pruned()
+        if args.keep:
+            pruned = prune(location, manifest, args.keep, require_complete=args.require_complete)
     except StorageFailed as error:
-        message = f"{address} is complete, but older backups were not deleted: {error.message}"
         if args.json:
-            print(_as_json(manifest, address, Pruned(), retention_error=error.message))
+            print(_as_json(manifest, address, pruned, retention_error=error.message))
+        _check_complete(manifest, _BACKUP_REMEDY, is_required=args.require_complete)
+        message = f"{address} was stored, but older backups were not deleted: {error.message}"
         raise CliError(message, code="retention_failed") from error
     if args.keep and not manifest.lock_disks:
         print(
@@ -65,7 +79,8 @@ def backup(args: argparse.Namespace) -> int:
         print(_as_json(manifest, address, pruned))
     else:
         _print_result(manifest, address, cache.omitted, pruned)
-    return EXIT_FAILED if manifest.cache_error and args.require_complete else 0
+    _check_complete(manifest, _BACKUP_REMEDY, is_required=args.require_complete)
+    return 0
 
 
 def _print_result(
@@ -74,7 +89,7 @@ def _print_result(
     print(f"{address}\nverified: {_summary(manifest)}")
     for kind, count in sorted(omitted.items()):
         keys = f"{count:,} cache key{'' if count == 1 else 's'}"
-        print(f"not saved: {kind} ({keys}). To save them, add --include {kind}")
+        print(f"not saved: {_OMITTED[kind]} ({keys}). To save them, add --include {kind}")
     for name in pruned.deleted:
         print(f"deleted {name}")
     for last in pruned.previous:
@@ -86,14 +101,22 @@ def _print_result(
         )
 
 
-def _warn_of_missing_cache(manifest: Manifest) -> None:
-    if manifest.cache_error:
-        print(
-            f"warning: backup {manifest.name} is INCOMPLETE. It has the locks and queues, but "
-            "lacks cache values, so after a restore revoked tasks may run and large tasks may "
-            f"fail. The cause: {manifest.cache_error}",
-            file=sys.stderr,
-        )
+def _check_complete(manifest: Manifest, remedy: str, *, is_required: bool) -> None:
+    """Raise CliError if a backup lacks cache values. Unless `is_required`, only warn."""
+    if not manifest.cache_error:
+        return
+    problem = (
+        f"backup {manifest.name} is INCOMPLETE: it lacks cache values, such as results and "
+        "revocations"
+    )
+    if is_required:
+        message = f"{problem}. {remedy}. The cause: {manifest.cache_error}"
+        raise CliError(message, code="backup_incomplete")
+    print(
+        f"warning: {problem}, so after a restore revoked tasks may run and large tasks may fail. "
+        f"The cause: {manifest.cache_error}",
+        file=sys.stderr,
+    )
 
 
 def _progress(verb: str) -> archive.Progress:
@@ -120,15 +143,19 @@ def _lock_disks(client: HttpClient) -> frozenset[str]:
 def restore(args: argparse.Namespace) -> int:
     """Restore a backup for one node (--node) or for `dss up` (--data-dir), or just verify it."""
     if args.node:
-        open_source = partial(open_location, args.source, os.environ)
-        print(restore_node(open_source, load_node_config(os.environ)))
+        # A DSSCluster's status shows only the last line of the error.
+        open_source = partial(open_backup, args.source, one_line=True)
+        config = load_node_config(os.environ)
+        print(restore_node(open_source, config, require_complete=args.require_complete))
         return 0
-    source = open_location(args.source, os.environ)
+    source = open_backup(args.source)
     if args.check:
         manifest = archive.verify(source, _progress("verified"))
-        _warn_of_missing_cache(manifest)
+        _check_complete(manifest, _RESTORE_REMEDY, is_required=args.require_complete)
         print(f"verified: {_summary(manifest)}")
         return 0
+    manifest = archive.read_manifest(source)
+    _check_complete(manifest, _RESTORE_REMEDY, is_required=args.require_complete)
     # Imported here because it needs POSIX, and `dss backup` must work on Windows.
     from dss.local.restore import restore_all
 
@@ -146,14 +173,15 @@ def restore(args: argparse.Namespace) -> int:
             "delete the cluster. Restore to another --data-dir instead",
             file=sys.stderr,
         )
-    _warn_of_missing_cache(manifest)
     print(f"restored: {_summary(manifest)}\nStart it: {options.command_line()}")
     serve = ServeOptions(data_dir=args.data_dir, program=program())
     print(f"Or, in one process: {serve.command_line()}")
     return 0
 
 
-def restore_node(open_source: Callable[[], Location], config: NodeConfig) -> str:
+def restore_node(
+    open_source: Callable[[], Location], config: NodeConfig, *, require_complete: bool = True
+) -> str:
     """Restore a backup into one node's data directory if it is empty, and return a status line."""
     from dss.server.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
 
@@ -164,15 +192,16 @@ def restore_node(open_source: Callable[[], Location], config: NodeConfig) -> str
         if has_data(path):
             return f"{node_id}: nothing to restore: {path} already has data"
     try:
-        manifest = write_seed(open_source(), config, _progress("copied"))
-    except DssError as error:
+        source = open_source()
+        _check_complete(archive.read_manifest(source), _NODE_REMEDY, is_required=require_complete)
+        manifest = write_seed(source, config, _progress("copied"))
+    except (DssError, CliError) as error:
         # This runs before every start of the node. A node that loses its disk long after the backup
         # was deleted must still start, so that it can rejoin the running cluster.
         if not _is_bootstrapped(config):
             raise
         discard_partial_seed(config)
-        return f"{node_id}: starting empty, to rejoin the running cluster ({error.message})"
-    _warn_of_missing_cache(manifest)
+        return f"{node_id}: starting empty, to rejoin the running cluster ({error})"
     return f"{node_id}: ready to bootstrap from {manifest.name}: {_summary(manifest)}"
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -18,12 +17,12 @@ from msgspec.structs import asdict, replace
 from dss.base.levels import HISTORY_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.backup.large_messages import LargeMessages
+from dss.cli.backup.listing import open_backup
 from dss.cli.backup.target_queue import TargetQueue
 from dss.cli.common import connect
 from dss.cli.common.http import CliError
 from dss.cli.common.output import Output
 from dss.cli.common.progress import progress_printer
-from dss.server.backup.locations import open_location
 from dss.server.backup.saved_queue import SavedQueue
 from dss.server.core.queues.commands import QueueSettings
 from dss.server.services.queues.admin.restore import RestoreStatus, SavedEntry, SavedMessage
@@ -43,13 +42,13 @@ class _Batch(NamedTuple):
 
 def restore(args: argparse.Namespace) -> int:
     """Restore one queue from a backup into the running cluster."""
-    saved = SavedQueue(open_location(args.source, os.environ), args.queue)
+    saved = SavedQueue(open_backup(args.source), args.queue)
     name, backup = args.target or args.queue, saved.manifest.name
     restore_id = digest(f"{backup}\0{args.queue}".encode())[:32]
     target = TargetQueue(connect.http_client(args), name, restore_id, args.wait)
     _check_empty(name, target.status(), args)
     large = LargeMessages(saved, name)
-    total, dead, history = _verify(saved, large)
+    total, dead, history = _verify(saved, large, require_complete=args.require_complete)
     status = target.create(saved.entry.settings)
     _check_empty(name, status, args)
     settings = target.settings()
@@ -110,7 +109,9 @@ def _check_dead_letter_limit(name: str, settings: QueueSettings, held: int, new:
         )
 
 
-def _verify(saved: SavedQueue, large: LargeMessages) -> tuple[int, int, int]:
+def _verify(
+    saved: SavedQueue, large: LargeMessages, *, require_complete: bool
+) -> tuple[int, int, int]:
     """Read all that the restore needs.
 
     Return the number of messages, how many of them are dead, and the length of the history.
@@ -123,7 +124,15 @@ def _verify(saved: SavedQueue, large: LargeMessages) -> tuple[int, int, int]:
         total += 1
         dead += one.item.dead
         large.add(one.item)
-    if missing := large.verify():
+    missing = large.verify()
+    if missing and saved.manifest.cache_error and require_complete:
+        raise CliError(
+            f"backup {saved.manifest.name} is incomplete, and lacks the bodies of {missing:,} "
+            "large messages, so nothing was restored. Use another backup, or add "
+            "--no-require-complete",
+            code="backup_incomplete",
+        )
+    if missing:
         print(
             f"warning: the backup lacks the bodies of {missing:,} large messages. They become "
             "dead letters, unless the cache still has their bodies",

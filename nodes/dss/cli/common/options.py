@@ -131,6 +131,12 @@ def add_yes(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
+def add_require_complete(parser: argparse.ArgumentParser, text: str) -> None:
+    """Add --require-complete, which is the default, and its negation. `text` is the help."""
+    parser.add_argument("--require-complete", action=argparse.BooleanOptionalAction, default=True,
+                        help=f"{text} (default: on)")  # fmt: skip
+
+
 def add_wait(parser: argparse.ArgumentParser, default_s: float, text: str) -> None:
     """Add the --wait option, with `text` as its help."""
     parser.add_argument("--wait", type=seconds, default=default_s, metavar="SECONDS",

@@ -16,6 +16,7 @@ from dss.cli.common.http import CliError, HttpClient, Problem
 from dss.cli.common.output import Output, escape_controls
 from dss.cli.kube.kubectl import BACKUPS, CLUSTERS, Cluster, Object, ready_condition
 from dss.cli.kube.views import leader
+from dss.deploy.backup_crd import VOLUME_RETAINED
 from dss.deploy.kube.move import MOVE_TO, REQUESTED_AT, Move, recorded_move, requested_machine
 from dss.deploy.kube.names import ClusterRef, service_host
 from dss.deploy.model import ROLES
@@ -130,6 +131,8 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
     now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
     name = args.name or f"{cluster.name[:_CLUSTER_CHARS_MAX]}-{now}"
     spec = {"to": {"claimName": args.claim}} if args.claim else _copy_spec(cluster, args.like)
+    if args.require_complete is not None:
+        spec["requireComplete"] = args.require_complete
     resource = {
         "apiVersion": cluster.resource["apiVersion"],
         "kind": "DSSBackup",
@@ -140,9 +143,16 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
     if not args.wait:
         Output(args.json).show({"name": name}, f"dssbackup/{name} started")
         return 0
-    backup_info = _wait_for_backup(cluster, name, args.wait)
+    status = _wait_for_backup(cluster, name, args.wait)
+    backup_info = status["lastSuccessfulBackup"]
     if error := backup_info.get("cacheError"):
-        print(f"warning: the backup lacks cache values: {escape_controls(error)}", file=sys.stderr)
+        problem = f"the backup lacks cache values: {escape_controls(error)}"
+        if spec.get("requireComplete") is not False:  # An older operator reports success.
+            raise CliError(f"dssbackup/{name}: {problem}", code="backup_incomplete")
+        print(f"warning: {problem}", file=sys.stderr)
+    for condition in status["conditions"]:
+        if condition["type"] == VOLUME_RETAINED and condition["status"] != "True":
+            print(f"warning: {escape_controls(condition['message'])}", file=sys.stderr)
     line = (
         f"dssbackup/{name}: {backup_info.get('bytes', '?')} bytes in {backup_info.get('path', '?')}"
     )
@@ -161,21 +171,25 @@ def _copy_spec(cluster: Cluster, name: str | None) -> Object:
     if not chosen or any(spec["to"] != chosen[0]["to"] for spec in chosen):
         known = f"one of {', '.join(specs)}" if specs else f"a DSSBackup; {cluster.name} has none"
         raise CliError(f"specify a destination: --claim PVC, or --like {known}", EXIT_USAGE)
-    copied = ("to", "resources", "timeoutSeconds", "include", "cachePrefixes", "podTemplate")
+    copied = (
+        "to", "resources", "timeoutSeconds", "include", "exclude", "cachePrefixes",
+        "requireComplete", "podTemplate",
+    )  # fmt: skip
     return {key: value for key, value in chosen[0].items() if key in copied}
 
 
 def _wait_for_backup(cluster: Cluster, name: str, wait_s: float) -> Object:
+    """Wait until a one-off DSSBackup has succeeded, and return its status."""
     deadline, last_state = time.monotonic() + wait_s, ""
     while True:
         found = cluster.kubectl.get(BACKUPS, name)
         ready = ready_condition(found)
         if ready.get("reason") == "Succeeded":
-            return dict(found["status"]["lastSuccessfulBackup"])
+            return dict(found["status"])
         state = escape_controls(
             f"dssbackup/{name}: {ready.get('message', 'waiting for the operator')}"
         )
-        if ready.get("reason") in ("Failed", "Refused"):
+        if ready.get("reason") in ("Failed", "Refused", "MissingDependency"):
             raise CliError(state)
         if time.monotonic() >= deadline:
             raise CliError(f"{state}; still running after {wait_s:g} s", EXIT_TRY_AGAIN)

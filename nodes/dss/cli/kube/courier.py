@@ -3,6 +3,8 @@
     python -m dss.cli.kube.courier serve FOLDER    in the one pod that mounts the PVC
     python -m dss.cli.kube.courier restore URL     in each node's init container
 
+Like `dss restore`, the second command takes `--no-require-complete`.
+
 Both sides read CLUSTER_SECRET_FILE, and the server only accepts clients that know the secret. A
 node downloads one file at a time, verifies it, and writes it directly to its own volume. A restore
 therefore needs no ephemeral storage, and resumes when the init container restarts. If the
@@ -27,9 +29,11 @@ from aiohttp import web
 from dss.base.errors import EXIT_FAILED, DssError, StorageFailed
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.cli.backup.commands import restore_node
-from dss.cli.common.http import HttpClient, Problem
+from dss.cli.backup.listing import summarize
+from dss.cli.common.http import CliError, HttpClient, Problem
 from dss.deploy.model import HTTP_PORT
-from dss.server.backup.locations import Location
+from dss.server.backup.listing import find_backups
+from dss.server.backup.locations import Folder, Location
 from dss.server.config.config import load_node_config
 from dss.server.storage.manifest import MANIFEST_NAME
 
@@ -56,7 +60,7 @@ def application(folder: Path, secret: bytes) -> web.Application:
         if Path(name).name == name and await asyncio.to_thread((folder / name).is_file):
             return web.FileResponse(folder / name)
         if name == MANIFEST_NAME:
-            message = f"no backup in {folder}: check spec.restoreFrom.path"
+            message = await asyncio.to_thread(_without_manifest, Folder(folder))
         else:
             message = f"{folder}/{name} is missing: use another backup"
         return _problem(HTTPStatus.NOT_FOUND, message)
@@ -64,6 +68,14 @@ def application(folder: Path, secret: bytes) -> web.Application:
     app = web.Application()
     app.add_routes([web.get("/healthz", healthz), web.get("/files", files)])
     return app
+
+
+def _without_manifest(folder: Folder) -> str:
+    """Explain why the served folder is no backup, and name the backups in it."""
+    try:
+        return f"spec.restoreFrom: {summarize(folder, find_backups(folder))}"
+    except StorageFailed as error:
+        return f"spec.restoreFrom: {error.message}"
 
 
 def _problem(status: HTTPStatus, message: str) -> web.Response:
@@ -101,13 +113,14 @@ class ServedBackup:
         )
 
 
-def restore(url: str, secret: bytes) -> int:
+def restore(url: str, secret: bytes, *, require_complete: bool = True) -> int:
     """Restore the backup at `url` like `dss restore --node`, and return the exit code."""
     source = cast(Location, ServedBackup(url, secret))
     try:
-        print(restore_node(lambda: source, load_node_config(os.environ)))
-    except DssError as error:
-        print(error.message, file=sys.stderr)
+        config = load_node_config(os.environ)
+        print(restore_node(lambda: source, config, require_complete=require_complete))
+    except (DssError, CliError) as error:
+        print(error, file=sys.stderr)
         return EXIT_FAILED
     return 0
 
@@ -121,12 +134,12 @@ def server_context() -> ssl.SSLContext | None:
     return context
 
 
-def main(verb: str, target: str) -> int:
+def main(verb: str, target: str, *options: str) -> int:
     secret = Path(os.environ["CLUSTER_SECRET_FILE"]).read_bytes()
     if verb == "serve":
         web.run_app(application(Path(target), secret), port=HTTP_PORT, ssl_context=server_context())
         return 0
-    return restore(target, secret)
+    return restore(target, secret, require_complete="--no-require-complete" not in options)
 
 
 if __name__ == "__main__":

@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import os
 import sys
 from pathlib import Path
 from typing import Final
 
 from dss.cli.main import main as dss
+from dss.deploy.backup_spec import ACCEPT_INCOMPLETE, OPTIONS_VARIABLE
 
 RESULT: Final = Path("/dev/termination-log")
 """The pod's termination message file, which passes the backup's result to the operator. The kubelet
@@ -24,10 +26,11 @@ ERROR_CHARS_MAX: Final = 300
 
 
 def main(*options: str) -> int:
-    """Run `dss backup`, and return 0 if it stored a backup, even if retention then failed.
+    """Run `dss backup`, and return 0 if the backup succeeded, even if retention then failed.
 
     Any other exit code would make the Job retry, and store more backups that it cannot delete.
     """
+    options = (*options, *os.environ.get(OPTIONS_VARIABLE, "").split())
     with contextlib.redirect_stdout(io.StringIO()) as stdout:
         code = dss(["backup", *options, "--json"])
     print(stdout.getvalue(), end="")
@@ -43,7 +46,7 @@ def main(*options: str) -> int:
         if error := backup_info[key]:
             result[key] = error[:ERROR_CHARS_MAX]
     RESULT.write_text(json.dumps(result))
-    return 0
+    return code if backup_info["cache_error"] and ACCEPT_INCOMPLETE not in options else 0
 
 
 if __name__ == "__main__":

@@ -18,11 +18,12 @@ from dss.cli.common.options import (
     bounded_int,
     seconds,
 )
-from dss.cli.kube import actions, console, recovery, views
+from dss.cli.kube import actions, backup_volume, console, recovery, views
 from dss.cli.kube.kubectl import Cluster, Kubectl, find_cluster
 from dss.cli.main import run_command
 from dss.cli.recovery.parser import add_decisions
 from dss.deploy.kube.names import REDIS_SERVERS
+from dss.deploy.model import KUBE_DEFAULTS
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -44,12 +45,23 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def on_cluster(args: argparse.Namespace) -> int:
     """Find the target cluster and run the selected subcommand on it."""
+    return int(args.handler(find_cluster(_kubectl(args), args.namespace, args.dss_cluster), args))
+
+
+def in_namespace(args: argparse.Namespace) -> int:
+    """Run the selected subcommand, which needs no DSSCluster, in the target namespace."""
+    kubectl = _kubectl(args)
+    if args.namespace:
+        kubectl = kubectl.in_namespace(args.namespace)
+    return int(args.handler(kubectl, args))
+
+
+def _kubectl(args: argparse.Namespace) -> Kubectl:
     program = shutil.which("kubectl")
     if program is None:
         raise CliError("kubectl is not on PATH")
     given = {"context": args.context, "kubeconfig": args.kubeconfig}
-    kubectl = Kubectl([program, *(f"--{name}={value}" for name, value in given.items() if value)])
-    return int(args.handler(find_cluster(kubectl, args.namespace, args.dss_cluster), args))
+    return Kubectl([program, *(f"--{name}={value}" for name, value in given.items() if value)])
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -80,6 +92,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_move(commands)
     _add_promote(commands)
     _add_backup(commands)
+    _add_backups(commands)
     _add_recover(commands)
     return parser
 
@@ -190,6 +203,25 @@ def _add_backup(commands: Commands) -> None:
     target.add_argument("--like", metavar="DSSBACKUP",
                         help="write to the same PVC or bucket as this DSSBackup")  # fmt: skip
     backup.add_argument(
+        "--require-complete", action=argparse.BooleanOptionalAction,
+        help="fail if cache values could not be saved (default: as in the copied DSSBackup, or on)",
+    )  # fmt: skip
+    backup.add_argument(
         "--wait", type=seconds, default=600.0, metavar="SECONDS",
         help="how long to wait for the backup to finish; 0 returns immediately (default: 600)",
     )  # fmt: skip
+
+
+def _add_backups(commands: Commands) -> None:
+    backups = add_parser(
+        commands, "backups", "list the backups on a PersistentVolumeClaim",
+        "It runs `dss backups` in a temporary pod, and needs no DSSCluster. Each path is a value "
+        "for spec.restoreFrom.path. For a bucket, run `dss backups s3://BUCKET` instead.",
+    )  # fmt: skip
+    _add_target_options(backups, argparse.SUPPRESS)
+    add_json(backups)
+    backups.add_argument("--claim", required=True, metavar="PVC", help="the PVC with the backups")
+    backups.add_argument("--image", default=KUBE_DEFAULTS.image, metavar="IMAGE",
+                         help="the pod's image (default: this release's node image)")  # fmt: skip
+    add_wait(backups, 180.0, "how long to wait for the pod")
+    backups.set_defaults(run="dss.cli.kube.main:in_namespace", handler=backup_volume.list_backups)

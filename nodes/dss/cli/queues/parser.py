@@ -21,6 +21,7 @@ from dss.cli.common.options import (
     add_aliases,
     add_command,
     add_group,
+    add_require_complete,
     add_wait,
     add_yes,
     bounded_int,
@@ -355,7 +356,7 @@ def _add_restore(commands: Commands) -> None:
     )  # fmt: skip
     restore.add_argument("queue", metavar="QUEUE", help="the queue's name in the backup")
     restore.add_argument("--from", dest="source", required=True, metavar="LOCATION/NAME",
-                         help="the backup's path or URL, as printed by dss backup")  # fmt: skip
+                         help="the backup's path or URL, as dss backups lists it")  # fmt: skip
     restore.add_argument("--as", dest="target", type=_queue_name, metavar="OTHER",
                          help="restore under this name (default: QUEUE)")  # fmt: skip
     restore.add_argument("--append", action="store_true",
@@ -365,6 +366,9 @@ def _add_restore(commands: Commands) -> None:
         help="also add the messages that an earlier restore from this backup has added, but "
         "not its history",
     )  # fmt: skip
+    add_require_complete(
+        restore, "refuse an incomplete backup if it lacks the bodies of the queue's large messages"
+    )
     add_wait(restore, 30.0, "how long to retry a request while the cluster is unavailable or full")
 
 

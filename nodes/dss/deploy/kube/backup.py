@@ -11,7 +11,13 @@ from typing import Final
 import msgspec
 
 from dss.deploy.backup_crd import KIND
-from dss.deploy.backup_spec import BackupLocation, BackupSpec, S3Spec
+from dss.deploy.backup_spec import (
+    ACCEPT_INCOMPLETE,
+    OPTIONS_VARIABLE,
+    BackupLocation,
+    BackupSpec,
+    S3Spec,
+)
 from dss.deploy.kube.names import MANAGER, ClusterRef, Object, owner_reference, service_host
 from dss.deploy.kube.nodes import NODE_UID
 from dss.deploy.kube.overrides import for_short_lived_pod, with_overrides, without_peer_rules
@@ -223,6 +229,11 @@ def _container(backup: Backup, cluster: DSSCluster, ref: ClusterRef) -> Object:
         env += [*s3_environment(spec.to.s3), *s3_session_token(spec.to.s3)]
         # The machine's instance role must never replace missing credentials.
         env.append({"name": "AWS_EC2_METADATA_DISABLED", "value": "true"})
+    options = [f"--exclude={kind}" for kind in spec.exclude]
+    if spec.require_complete is False:
+        options.append(ACCEPT_INCOMPLETE)
+    if options:
+        env.append({"name": OPTIONS_VARIABLE, "value": " ".join(options)})
     keep = ["--keep", str(spec.keep)] if spec.keep else []
     kinds = [f"--include={each}" for each in spec.include]
     # Kubernetes would replace $(NAME) with a variable's value, such as the token.

@@ -90,7 +90,9 @@ GRANTS: Final = (
     ),
     Grant(
         "", "persistentvolumes", ("get", "list"),
-        "find a volume's machine, and the volume that is prepared for a move", scope="everywhere",
+        "find a volume's machine, and the volume that is prepared for a move; check that the "
+        "backups' volume is retained",
+        scope="everywhere",
     ),
     Grant("", "nodes", ("list",), "find lost and free machines", scope="everywhere"),
     *(

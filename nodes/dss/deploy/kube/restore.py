@@ -16,6 +16,7 @@ import copy
 from collections.abc import Iterable
 from typing import Final
 
+from dss.deploy.backup_spec import ACCEPT_INCOMPLETE
 from dss.deploy.kube.backup import (
     CLAIM_PATH,
     location,
@@ -103,6 +104,8 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
     if place.claim_name:
         server = f"https://{service_host(ref, RESTORE)}" if ref.tls else f"http://{name}"
         command = [*_COURIER, "restore", f"{server}:{HTTP_PORT}"]
+    if place.require_complete is False:
+        command.append(ACCEPT_INCOMPLETE)
     state = {"configMapKeyRef": {"name": name, "key": "state"}}
     env = [
         *node["env"],

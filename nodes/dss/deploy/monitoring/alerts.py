@@ -633,9 +633,9 @@ ALERTS: Final = (
         pending_for="5m",
         severity="warning",
         summary="the last backup of the DSSBackup {{ $labels.backup }} is incomplete",
-        meaning="The backup has the locks and queues, but lacks cache values. After a restore, "
-        "revoked tasks may run and large tasks may fail.",
-        check="Run `kubectl describe dssbackup`. `lastSuccessfulBackup.cacheError` has the cause.",
+        meaning="The backup has the locks and queues, but lacks cache values, such as results and "
+        "revocations. By default, it counts as failed, and a restore refuses it.",
+        check="Run `kubectl describe dssbackup`. The Ready condition has the cause.",
         action="Repair the cache, and run `kubectl dss backup`. The alert ends with this "
         "DSSBackup's next complete backup, or with its deletion.",
         operator=True,

@@ -16,8 +16,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from dss.base.errors import ConfigProblem, CorruptData, NotFound
-from dss.server.backup.archive import Backup, list_backups, read_manifest
+from dss.server.backup.archive import Backup, list_backups
+from dss.server.backup.listing import inspect_backup
 from dss.server.backup.locations import Location
 from dss.server.storage.manifest import MANIFEST_NAME
 
@@ -35,17 +35,19 @@ class Pruned(msgspec.Struct, frozen=True):
     """
 
 
-def prune(location: Location, newest: Backup, keep: int) -> Pruned:
+def prune(
+    location: Location, newest: Backup, keep: int, *, require_complete: bool = True
+) -> Pruned:
     """Delete all but the latest `keep` backups of the cluster that `newest` was taken from.
 
-    Incomplete backups, and backups created after `newest`, are never deleted. Neither are the
-    backups of an earlier cluster that had the same cluster id, nor the latest backup whose cache
-    values are complete.
+    Damaged and unfinished backups, and backups created after `newest`, are never deleted. Neither
+    are the backups of an earlier cluster that had the same cluster id, nor the latest complete one.
+
+    With `require_complete`, an incomplete backup does not count, and stays only until the next one.
+    Failed backups therefore neither displace good ones nor fill the destination.
     """
     assert keep >= 1
-    found = (
-        _read_if_complete(location, name) for name in list_backups(location, newest.cluster_id)
-    )
+    found = (_read_if_intact(location, name) for name in list_backups(location, newest.cluster_id))
     older = [
         each
         for each in found
@@ -53,8 +55,10 @@ def prune(location: Location, newest: Backup, keep: int) -> Pruned:
     ]
     older.sort(key=lambda each: each.created, reverse=True)
     own, *others = _incarnations([newest, *older])
-    with_cache = next((each for each in own if not each.cache_error), None)
-    expired = [each for each in reversed(own[keep:]) if each is not with_cache]
+    complete = [backup for backup in own if not backup.cache_error]
+    kept = [newest, *complete[:keep]] if require_complete else [*own[:keep], *complete[:1]]
+    kept_names = {backup.name for backup in kept}
+    expired = [backup for backup in reversed(own) if backup.name not in kept_names]
     for each in expired:
         location.child(each.name).remove([MANIFEST_NAME, *(part.file for part in each.files)])
     previous = [backups[0] for backups in others]
@@ -89,13 +93,8 @@ def _continues(newer: Backup, older: Backup) -> bool:
     )
 
 
-def _read_if_complete(location: Location, name: str) -> Backup | None:
+def _read_if_intact(location: Location, name: str) -> Backup | None:
     """Return the manifest of backup `name` if all its files have the right size, else None."""
-    folder = location.child(name)
-    try:
-        manifest = read_manifest(folder)
-    except (NotFound, CorruptData, ConfigProblem):
-        return None
-    sizes = folder.file_sizes()
-    is_complete = all(sizes.get(part.file) == part.size for part in manifest.files)
-    return manifest if is_complete and manifest.name == name else None
+    found = inspect_backup(location.child(name), name)
+    manifest = found.manifest
+    return manifest if manifest and found.is_intact and manifest.name == name else None

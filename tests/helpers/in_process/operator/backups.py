@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from dss_operator.backup.controller import BackupController
-from dss_operator.state import timestamp
+from dss_operator.state import condition_of, timestamp
 from dss_operator.status.ready import State, state_of
 from helpers.fakes.kube_api import Object
 from helpers.in_process.operator.reconciler import NS, Lab
@@ -17,7 +17,23 @@ class BackupLab:
         self.lab, self.api, self.name = lab, lab.api, name
         spec = {"cluster": "demo", "to": {"claimName": "backups"}} | spec
         self._add("dssbackups", {"name": name}, spec=spec)
+        for claim in ("backups", "other", "larger"):
+            if not self.api.has("persistentvolumeclaims", claim):
+                self.add_claim(claim)
         self.restart()
+
+    def add_claim(self, name: str, policy: str = "Retain") -> Object:
+        """Create a PVC that is bound to the volume `pv-NAME`, which has the reclaim `policy`."""
+        volume = {"name": f"pv-{name}", "namespace": ""}
+        spec = {"persistentVolumeReclaimPolicy": policy}
+        self.api.add("persistentvolumes", {"metadata": volume, "spec": spec})
+        bound = {"spec": {"volumeName": volume["name"]}, "status": {"phase": "Bound"}}
+        return self._add("persistentvolumeclaims", {"name": name}, **bound)
+
+    def condition(self, kind: str = "Ready") -> tuple[str, str]:
+        """Return the status and reason of a condition."""
+        found = condition_of(self.status, kind)
+        return found["status"], found["reason"]
 
     def restart(self) -> None:
         self.controller = BackupController(self.lab.deps())

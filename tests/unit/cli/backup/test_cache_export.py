@@ -101,3 +101,16 @@ def test_kinds__match_the_keys_that_the_integrations_build():
     assert kind_of(f"django:a:a:1:{cache.KEY_PREFIX}x") == "sessions"
     others = [f"django:::1:{cached_db.KEY_PREFIX}x", "django:::1:a/task/1", "task/1", "a/subtask/1"]
     assert set(map(kind_of, others)) == {"cache"}
+
+
+def test_older_node__supplies_results_and_the_backup_is_complete():
+    result = Response(200, {"Content-Type": "application/json"}, b"1", "")
+    fetcher, _ = fetch(page("dss/results/q/1", "shop/task/7"), problem(404), result, result)
+    assert [saved.key for saved in fetcher] == ["dss/results/q/1"]
+    assert fetcher.omitted == {"results": 1}
+
+
+def test_keys_that_cannot_be_results__are_never_read():
+    others = [f"user/{number}" for number in range(999)]
+    fetcher, request = fetch(page(*others, next="x"), page("flask:view//task/7", "task/7"))
+    assert (list(fetcher), request.call_count) == ([], 2)

@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 from dss.cli.common.http import CliError
 from dss.cli.kube.kubectl import BACKUPS, CLUSTERS, Kubectl, Object
 from dss.cli.kube.main import main
+from dss.cli.main import main as dss
 
 Capture = pytest.CaptureFixture[str]
 
@@ -25,6 +27,9 @@ class FakeKubectl:
         self.clusters = ["here/demo"]
         self.backups: list[Object] = []
         self.state = "Succeeded"
+        self.success: Object = {"path": "p", "bytes": 1}
+        self.pod_status: Object = {}
+        self.log = ""
         self.resources: list[Object] = []
         """The DSSQueues and DSSUsers."""
         self.refusal: Callable[[str], str] = lambda command: ""
@@ -40,7 +45,9 @@ class FakeKubectl:
         if "get" in command:
             return subprocess.CompletedProcess(command, 0, json.dumps(self._get(command)).encode())
         self.done.append((" ".join(command), options["input"].decode()))
-        return subprocess.CompletedProcess(command, 0, b"")
+        return subprocess.CompletedProcess(
+            command, 0, self.log.encode() if "logs" in command else b""
+        )
 
     def _get(self, command: list[str]) -> Object:
         named = [word.partition("=")[2] for word in command if word.startswith("--namespace")]
@@ -60,12 +67,14 @@ class FakeKubectl:
             ]}  # fmt: skip
         if BACKUPS in command:
             ready = {"type": "Ready", "reason": self.state, "message": "its words"}
-            status = {"conditions": [ready], "lastSuccessfulBackup": {"path": "p", "bytes": 1}}
+            status = {"conditions": [ready, *self.conditions], "lastSuccessfulBackup": self.success}
             return {"items": self.backups, "status": status}
         if "configmap" in command:  # the operator finishes a move as soon as it is requested
             phase = self.state if self.done else "Succeeded"
             move = {"member": "lock-1", "started": len(self.done), "phase": phase} | self.move
             return {"metadata": {"annotations": {"dss.io/move": json.dumps(move)}}}
+        if "pod" in command:
+            return {"status": self.pod_status}
         if "secret" in command:
             return {"data": {"admin": "c2VzYW1l"}}
         return {"items": [{"metadata": {"name": "demo-lock-1"}, "status": {"phase": "Running"}}]}
@@ -132,16 +141,76 @@ def test_unknown_or_missing_target__is_a_usage_error(kubectl: FakeKubectl, words
     assert kubectl.done == []
 
 
-@pytest.mark.parametrize(("state", "code"), [("Succeeded", 0), ("Failed", 1), ("Stalled", 75)])
+@pytest.mark.parametrize(
+    ("state", "code"), [("Succeeded", 0), ("Failed", 1), ("MissingDependency", 1), ("Stalled", 75)]
+)
 def test_backup__uses_the_destination_of_the_schedule(
     kubectl: FakeKubectl, state: str, code: int
 ) -> None:
     spec = {"cluster": "demo", "to": {"claimName": "c"}, "resources": {}, "timeoutSeconds": 60}
     spec["podTemplate"] = {"spec": {"serviceAccountName": "backups"}}
+    spec |= {"exclude": ["results"], "requireComplete": False}
     kubectl.backups = [{"metadata": {"name": "n"}, "spec": spec | {"schedule": "@daily"}}]
     kubectl.state = state
     assert main(["backup", "--wait=0.000001"]) == code
     assert json.loads(kubectl.done[0][1])["spec"] == spec | {"keep": 0}
+
+
+def test_incomplete_backup__fails_unless_it_is_accepted(
+    kubectl: FakeKubectl, capsys: Capture
+) -> None:
+    kubectl.success["cacheError"] = "no primary"
+    assert main(["backup", "--claim=c"]) == 1
+    assert main(["backup", "--claim=c", "--no-require-complete"]) == 0
+    specs = [json.loads(stdin)["spec"] for _, stdin in kubectl.done]
+    assert [spec.get("requireComplete") for spec in specs] == [None, False]
+    assert capsys.readouterr().err.count("no primary") == 2
+
+
+@pytest.mark.parametrize("status", ["True", "False", "Unknown"])
+def test_backup__warns_unless_its_volume_is_retained(
+    kubectl: FakeKubectl, capsys: Capture, status: str
+) -> None:
+    kubectl.conditions = [{"type": "VolumeRetained", "status": status, "message": "at risk"}]
+    assert main(["backup", "--claim=c"]) == 0
+    assert capsys.readouterr().err == ("" if status == "True" else "warning: at risk\n")
+
+
+def _exited(code: int) -> Object:
+    return {"containerStatuses": [{"name": "list", "state": {"terminated": {"exitCode": code}}}]}
+
+
+def test_backups__lists_a_pvc_without_a_cluster_and_deletes_its_pod(
+    kubectl: FakeKubectl, capsys: Capture, tmp_path: Path
+) -> None:
+    path = "shop/nightly/demo-20270101T030000Z-5f3a9c"
+    (tmp_path / path).mkdir(parents=True)
+    assert dss(["backups", str(tmp_path), "--json"]) == 0
+    kubectl.clusters, kubectl.pod_status, kubectl.log = [], _exited(0), capsys.readouterr().out
+    assert main(["backups", "-n", "shop", "--claim=kept"]) == 0
+    row = capsys.readouterr().out.splitlines()[1].split()
+    assert (row[0], row[-1]) == ("2027-01-01T03:00:00Z", path)
+    pod = json.loads(kubectl.done[0][1])
+    (volume,) = pod["spec"]["volumes"]
+    assert volume["persistentVolumeClaim"] == {"claimName": "kept", "readOnly": True}
+    assert f"--namespace=shop delete pod {pod['metadata']['name']}" in kubectl.done[-1][0]
+
+
+@pytest.mark.parametrize(
+    ("status", "log", "code"),
+    [
+        (_exited(1), '{"code": "storage_failed", "message": "the cause"}', 1),
+        (_exited(2), "usage\nthe cause\n", 1),
+        ({"conditions": [{"message": "the cause"}]}, "", 75),
+    ],
+)
+def test_backups_pod_fails__the_cause_is_named_and_the_pod_is_deleted(
+    kubectl: FakeKubectl, capsys: Capture, status: Object, log: str, code: int
+) -> None:
+    kubectl.pod_status, kubectl.log = status, log
+    assert main(["backups", "--claim=kept", "--wait=0"]) == code
+    assert ": the cause" in capsys.readouterr().err
+    assert "delete pod" in kubectl.done[-1][0]
 
 
 @pytest.mark.parametrize(("state", "code"), [("Succeeded", 0), ("Failed", 1), ("Running", 75)])

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from dss_operator.state import timestamp
 from helpers.fakes.kube_api import Killed
 from helpers.in_process.operator.backups import BackupLab
 from helpers.in_process.operator.reconciler import NS, Lab
@@ -37,18 +38,81 @@ def test_single_backup__is_made_once_whatever_changes_later() -> None:
     run(scenario())
 
 
-def test_cache_prefixes__reach_the_job_and_an_unreadable_cache_is_reported() -> None:
+def test_cache_options__reach_the_job_and_an_accepted_incomplete_backup_is_reported() -> None:
     async def scenario() -> None:
-        backup = await _backup(cachePrefixes=["django:", "$(DSS_TOKEN)"], include=["results"])
+        backup = await _backup(
+            cachePrefixes=["django:", "$(DSS_TOKEN)"], include=["cache"], exclude=["results"],
+            requireComplete=False,
+        )  # fmt: skip
         await backup.reconcile()
         (container,) = backup.api.get("jobs", FIRST)["spec"]["template"]["spec"]["containers"]
-        assert container["args"][-2:] == ["--cache-prefix=django:", "--cache-prefix=$$(DSS_TOKEN)"]
-        assert "--include=results" in container["args"]
+        prefixes = ["--cache-prefix=django:", "--cache-prefix=$$(DSS_TOKEN)"]
+        assert container["args"][-3:] == ["--include=cache", *prefixes]
+        options = {"name": "DSS_BACKUP_OPTIONS", "value": "--exclude=results --no-require-complete"}
+        assert options in container["env"]
         backup.succeed(FIRST, cache_error="no primary")
         reason, message = await backup.reconcile(1)
         assert (reason, message.endswith("revocations: no primary")) == ("Succeeded", True)
         assert backup.status["lastSuccessfulBackup"]["cacheError"] == "no primary"
         assert backup.api.reasons().count("CacheNotSaved") == backup.metric("incomplete", "") == 1
+
+    run(scenario())
+
+
+def test_results_both_included_and_excluded__is_refused() -> None:
+    async def scenario() -> None:
+        backup = await _backup(include=["results"], exclude=["results"])
+        assert ((await backup.reconcile()).reason, backup.api.names("jobs")) == ("Refused", [])
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("schedule", ["", "@daily"])
+@pytest.mark.parametrize("older_image", [False, True])
+def test_incomplete_backup__fails_even_after_its_pod_is_gone(
+    schedule: str, older_image: bool
+) -> None:
+    async def scenario() -> None:
+        backup = await _backup(schedule=schedule)
+        await backup.reconcile()
+        if schedule:
+            backup.fire(FIRST)
+        created = timestamp(backup.lab.clock.wall())  # The fake API has its own clock.
+        backup.api.get("jobs", FIRST)["metadata"]["creationTimestamp"] = created
+        if older_image:
+            backup.succeed(FIRST, cache_error="no primary")
+        else:
+            backup.fail(FIRST, '{"name": "made", "bytes": 12, "cache_error": "no primary"}')
+        _, message = await backup.reconcile()
+        assert "ns/b/made is incomplete" in message
+        assert message.endswith("spec.requireComplete: false. The cause: no primary")
+        backup.api.remove("pods", FIRST)
+        backup.restart()
+        assert await backup.reconcile() == ("Failed", message)
+        assert backup.condition() == ("False", "Failed")
+        assert "lastSuccessfulBackup" not in backup.status
+        assert backup.metric("incomplete", "") == 1
+        if schedule:
+            backup.fire(SECOND)
+        else:
+            await backup.change(keep=1)
+        backup.succeed(SECOND)
+        assert (await backup.reconcile()).reason == "Succeeded"
+        assert backup.metric("incomplete", "") == 0
+
+    run(scenario())
+
+
+def test_incomplete_backup_that_an_older_operator_accepted__is_not_ready() -> None:
+    async def scenario() -> None:
+        backup = await _backup(schedule="@daily")
+        await backup.reconcile()
+        backup.fire("one")
+        backup.succeed("one")
+        await backup.reconcile()
+        backup.status["lastSuccessfulBackup"]["cacheError"] = "no primary"
+        assert (await backup.reconcile()).reason == "Failed"
+        assert (await backup.change(requireComplete=False)).reason == "Succeeded"
 
     run(scenario())
 

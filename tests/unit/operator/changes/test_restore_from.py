@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from dss_operator.observe.pod_problems import describe_pod
+from dss_operator.state import condition_of
 from helpers.fakes.kube_api import READS, Killed, Object
 from helpers.in_process.operator.backups import BackupLab
 from helpers.in_process.operator.reconciler import Lab
@@ -220,5 +221,34 @@ def test_operator_killed_around_each_write__the_next_one_completes_the_restore()
             assert lab.state() == whole.state(), point
             assert not _restores(lab), point
             assert lab.api.evictions == [], point
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("place", [CLAIM, BUCKET])
+@pytest.mark.parametrize("required", [None, True, False])
+def test_incomplete_backup__is_accepted_only_on_request(place: Object, required: bool) -> None:
+    async def scenario() -> None:
+        lab = Lab(restoreFrom=place | {"requireComplete": required})
+        await lab.reconcile()
+        (restore,) = _pod(lab, "lock")["initContainers"]
+        assert (restore["args"][-1] == "--no-require-complete") == (required is False)
+
+    run(scenario())
+
+
+def test_restore_fails__the_condition_restored_shows_the_error() -> None:
+    async def scenario() -> None:
+        lab = Lab(restoreFrom=CLAIM, monitoring=UNWATCHED)
+        await lab.reconcile()
+        lab.api.run_sets(ready=lambda pod: False)
+        error = "the path is a folder of backups. Append one of them: made (3 messages)"
+        state = {"terminated": {"exitCode": 1, "message": error}}
+        status = lab.api.get("pods", "demo-lock-1")["status"]
+        status["initContainerStatuses"] = [{"name": "restore", "state": state}]
+        for _ in range(2):
+            await lab.reconcile(60)
+        assert lab.condition("Restored") == ("Unknown", "Restoring")
+        assert condition_of(lab.status, "Restored")["message"].endswith(error)
 
     run(scenario())

@@ -138,7 +138,9 @@ async def test_single_backup__follows_its_cluster_and_jobs():
     [
         ({}, 1, "Healthy/Scheduled"),
         ({}, 10**7, "Degraded/Overdue"),
-        ({"suspend": True}, 1, "Suspended/Suspended"),
+        ({"suspend": True}, 1, "Healthy/Suspended"),
+        ({"suspend": True, "cluster": "other"}, 1, "Healthy/Suspended"),
+        ({"to": {"claimName": "typo"}}, 1, "Degraded/MissingDependency"),
         ({"cluster": "other"}, 1, "Degraded/NoCluster"),
         ({"keep": "many"}, 1, "Degraded/Refused"),
     ],

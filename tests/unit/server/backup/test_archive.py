@@ -17,6 +17,7 @@ from dss.base.errors import (
     StorageFailed,
     Unavailable,
 )
+from dss.server.backup import listing
 from dss.server.backup.archive import EXPORT_ATTEMPTS, create_backup, verify
 from dss.server.backup.locations import Folder, open_location
 from dss.server.backup.retention import Pruned, prune
@@ -53,7 +54,7 @@ def test_backup__is_read_back_and_damage_is_named(location):
     folder = location.child(made.name)
     assert verify(folder) == made
     assert (made.partitions, made.queues, made.messages, made.counter_max) == (1, 1, 3, 3)
-    with pytest.raises(NotFound, match=f"such as .*/{made.name}"):
+    with pytest.raises(NotFound, match=f"it has no {MANIFEST_NAME}"):
         verify(location)
     file = made.parts[0].file
     folder.write(file, folder.read(file).replace(b"ready", b"reedy"))
@@ -274,3 +275,54 @@ def test_wrong_s3_settings__one_line_without_the_secret(s3):
     for text in ("", "s3://", "gs://bucket"):
         with pytest.raises(Invalid):
             open_location(text, s3)
+
+
+def _outage():
+    raise Unavailable("no primary")
+    yield
+
+
+def test_listing__finds_every_backup_below_a_location_and_tells_their_states(location):
+    nightly = location.child("shop").child("nightly")
+    complete = create_backup(nightly, "c", States())
+    incomplete = create_backup(nightly, "c", States(), cache=_outage())
+    truncated, garbled, newer, unfinished = (create_backup(location, "c", States()) for _ in "abcd")
+    location.child(truncated.name).write(truncated.parts[0].file, b"short")
+    location.child(garbled.name).write(MANIFEST_NAME, b"{")
+    location.child(newer.name).write(MANIFEST_NAME, b'{"format_version": 99}')
+    location.child(unfinished.name).remove([MANIFEST_NAME])
+    location.child("website").write(MANIFEST_NAME, b'{"icons": []}')
+    for name in nightly.child(complete.name).file_sizes():
+        location.child("renamed").write(name, nightly.child(complete.name).read(name))
+    found = listing.find_backups(location)
+    assert {backup.path: backup.state for backup in found.backups} == {
+        f"shop/nightly/{complete.name}": "complete",
+        f"shop/nightly/{incomplete.name}": "incomplete",
+        truncated.name: "damaged",
+        garbled.name: "damaged",
+        newer.name: "unreadable",
+        unfinished.name: "unfinished",
+        "renamed": "complete",
+    }
+    times = [backup.created for backup in found.backups]
+    assert (times, found.is_truncated) == (sorted(times, reverse=True), False)
+    assert listing.find_backups(location.child("typo")).backups == []
+
+
+@pytest.mark.parametrize(("limit", "listed"), [("FOLDERS_SEARCHED_MAX", 0), ("LISTED_MAX", 1)])
+def test_listing_reaches_a_limit__says_so(tmp_path, monkeypatch, limit, listed):
+    for _ in range(2):
+        create_backup(Folder(tmp_path), "c", States())
+    monkeypatch.setattr(listing, limit, 1)
+    found = listing.find_backups(Folder(tmp_path))
+    assert (len(found.backups), found.is_truncated) == (listed, True)
+
+
+def test_subfolder_cannot_be_read__is_listed_and_hides_no_other_backup(tmp_path):
+    made = create_backup(Folder(tmp_path), "c", States())
+    for name in ("other", "lost+found"):
+        (tmp_path / name / MANIFEST_NAME).mkdir(parents=True)
+    found = [(each.path, each.state) for each in listing.find_backups(Folder(tmp_path)).backups]
+    assert found == [(made.name, "complete"), ("other", "unreadable")]
+    with pytest.raises(StorageFailed):
+        listing.find_backups(Folder(tmp_path / "other"))

@@ -16,6 +16,7 @@ from dss.base.errors import (
     EXIT_CONFIG,
     EXIT_FAILED,
     EXIT_TRY_AGAIN,
+    EXIT_USAGE,
     ConfigProblem,
     CorruptData,
     Invalid,
@@ -25,7 +26,11 @@ from dss.base.errors import (
 from dss.base.limits import MIB
 from dss.cli.backup import commands
 from dss.cli.common.progress import PROGRESS_EVERY_S
+from dss.cli.kube import job
 from dss.cli.main import main
+from dss.deploy.backup_spec import OPTIONS_VARIABLE
+from dss.deploy.model import cluster_of
+from dss.deploy.render_local import render_local
 from dss.server.backup import archive
 from dss.server.backup.locations import Folder, open_location
 from dss.server.config.nodes import NodeConfig, NodeSpec
@@ -115,40 +120,124 @@ def test_backup__reports_its_contents_and_what_retention_deleted(node, back_up):
     assert signal.getsignal(signal.SIGTERM) is handler
 
 
-def test_cache_fails__every_command_warns_and_the_last_complete_backup_stays(node, back_up, capsys):
-    back_up()
+@pytest.fixture
+def lock_node(tmp_path, monkeypatch):
+    """Set the environment of the lock node of a new cluster, and return its data directory."""
+    nodes = render_local(cluster_of(1, 1, 1), tmp_path / "data", cluster_secret="s" * 16)
+    [env] = [each.env for each in nodes if each.role == "lock"]
+    for name, value in env.items():
+        monkeypatch.setenv(name, value)
+    return Path(env["DATA_DIR"])
+
+
+@pytest.mark.parametrize("options", [(), ("--require-complete",)])
+def test_cache_fails__the_backup_fails_and_displaces_no_complete_one(
+    node, back_up, tmp_path, options
+):
+    def name_of(exit_code=0):
+        out, err = back_up("--keep", "2", "--json", *options, exit_code=exit_code)
+        if exit_code:
+            assert json.loads(err)["code"] == "backup_incomplete"
+            assert ("--no-require-complete" in err, "denied" in err) == (True, True)
+        return json.loads(out)["name"]
+
+    complete = [name_of(), name_of()]
+    keys, node.replies[KEYS] = node.replies[KEYS], DENIED
+    failed = [name_of(EXIT_FAILED) for _ in range(3)]
+    assert set(os.listdir(tmp_path / "backups")) == {*complete, failed[-1]}
+    node.replies[KEYS] = keys
+    assert {name_of(), complete[1]} == set(os.listdir(tmp_path / "backups"))
+
+
+def test_incomplete_backups_are_accepted__they_count_and_the_last_complete_one_stays(
+    node, back_up, tmp_path
+):
+    complete = json.loads(back_up("--json").out)["name"]
     node.replies[KEYS] = DENIED
-    out, err = back_up("--keep", "1", "--json")
-    report = json.loads(out)
-    assert ("denied" in report["cache_error"], report["deleted"]) == (True, [])
-    assert "lacks cache values" in err
-    assert main(["restore", "--check", "--from", report["location"]]) == 0
+    runs = [back_up("--keep", "2", "--json", "--no-require-complete") for _ in range(3)]
+    assert all("lacks cache values" in run.err for run in runs)
+    newest = [json.loads(run.out)["name"] for run in runs[1:]]
+    assert set(os.listdir(tmp_path / "backups")) == {complete, *newest}
+
+
+@pytest.mark.parametrize("target", ["--check", "--node", "--data-dir"])
+def test_incomplete_backup__is_restored_only_on_request(node, back_up, lock_node, capsys, target):
+    node.replies[KEYS] = DENIED
+    source = back_up(exit_code=EXIT_FAILED).out.split()[0]
+    data = [str(lock_node.parent)] if target == "--data-dir" else []
+    command = ["restore", "--from", source, target, *data]
+    assert main(command) == EXIT_FAILED
     out, err = capsys.readouterr()
-    assert out.startswith("verified: queues 1, messages 3")
+    assert (out, "--no-require-complete" in err, lock_node.parent.exists()) == ("", True, False)
+    assert main([*command, "--no-require-complete"]) == 0
+    out, err = capsys.readouterr()
     assert ("INCOMPLETE" in out, "lacks cache values" in err) == (True, True)
-    folder = Path(report["location"])
-    peers = (NodeSpec("a", "a", 1, 2),)
-    config = NodeConfig(
-        node_id="a", role="lock", data_dir=f"{folder}-data", raft_peers=peers, queue_nodes=peers
-    )
-    commands.restore_node(lambda: Folder(folder), config)
-    assert "lacks cache values" in capsys.readouterr().err
-    out, _ = back_up("--keep", "1", "--require-complete", exit_code=EXIT_FAILED)
-    assert ("INCOMPLETE" in out, Path(out.split()[0]).exists()) == (True, True)
+    assert (lock_node / SEED_NAME).exists() == (target != "--check")
 
 
-def test_results_and_sessions__are_saved_by_name_or_reported_as_missing(node, back_up):
+@pytest.mark.parametrize(("options", "exit_code"), [("", 1), ("--no-require-complete", 0)])
+def test_incomplete_backup_in_a_pod__fails_its_job_and_names_the_cause(
+    node, tmp_path, monkeypatch, options, exit_code
+):
+    monkeypatch.setattr(job, "RESULT", tmp_path / "result")
+    monkeypatch.setenv(OPTIONS_VARIABLE, options)
+    node.replies[KEYS] = DENIED
+    assert job.main("--to", str(tmp_path), "--endpoints", node.url) == exit_code
+    assert "denied" in json.loads(job.RESULT.read_text())["cache_error"]
+
+
+def test_results_and_sessions__are_saved_or_reported_as_missing(node, back_up):
     session = "django:::1:django.contrib.sessions.cacheabc"
-    node.replies[KEYS] = (
-        200,
-        {"keys": ["celery/task/1", "dss/results/q/1", session, "a"], "next": None},
-    )
-    assert back_up("--require-complete").out.splitlines()[2:] == [
-        "not saved: results (2 cache keys). To save them, add --include results",
+    keys = ["celery/task/1", "dss/results/q/1", "shop/task/7", session, "a"]
+    node.replies[KEYS] = 200, {"keys": keys, "next": None}
+    summary, *notes = back_up().out.splitlines()[1:]
+    assert summary.endswith("cache keys 2")
+    assert notes == [
+        "not saved: other values that are named like results (1 cache key). To save them, add "
+        "--include results",
         "not saved: sessions (1 cache key). To save them, add --include sessions",
     ]
-    assert back_up("--include=results", "--include=sessions").out.endswith("cache keys 3\n")
-    assert back_up("--include=cache").out.endswith("cache keys 4\n")
+    assert back_up("--include=results", "--include=sessions").out.endswith("cache keys 4\n")
+    assert back_up("--include=cache").out.endswith("cache keys 5\n")
+    assert back_up("--include=cache", "--exclude=results").out.endswith("cache keys 3\n")
+    assert "cache keys" not in back_up("--exclude=results").out
+    both = back_up("--include=results", "--exclude=results", exit_code=EXIT_USAGE)
+    assert "contradicts" in both.err
+
+
+def test_backups__lists_times_counts_and_states_newest_first(node, back_up, tmp_path, capsys):
+    first = json.loads(back_up("--json").out)
+    node.replies[KEYS] = DENIED
+    second = json.loads(back_up("--json", exit_code=EXIT_FAILED).out)
+    assert main(["backups", str(tmp_path), "--json"]) == 0
+    newer, older = json.loads(capsys.readouterr().out)["backups"]
+    for field in ("location", "created", "queues", "messages", "cache_keys", "bytes"):
+        assert (older[field], newer[field]) == (first[field], second[field])
+    assert (older["path"], older["state"]) == (f"backups/{first['name']}", "complete")
+    assert (newer["state"], "denied" in newer["problem"]) == ("incomplete", True)
+    assert main(["backups", str(tmp_path)]) == 0
+    _, _, row, problem = capsys.readouterr().out.splitlines()
+    counts = ["1", "3", "1", str(first["bytes"])]
+    assert row.split() == [first["created"], "complete", *counts, first["location"]]
+    assert problem == f"{newer['path']}: {newer['problem']}"
+
+
+@pytest.mark.parametrize(
+    "words", ["restore --check", "restore --data-dir=new", "restore --node", "queue restore q"]
+)
+def test_restore_from_a_folder__lists_its_backups_and_chooses_none(
+    back_up, lock_node, tmp_path, monkeypatch, capsys, words
+):
+    monkeypatch.chdir(tmp_path)
+    names = [json.loads(back_up("--json").out)["name"] for _ in range(2)]
+    assert main([*words.split(), "--from", "backups"]) == EXIT_FAILED
+    error = capsys.readouterr().err
+    assert error.index(names[1]) < error.index(names[0])
+    assert "messages" in error
+    assert len(error.splitlines()) == (1 if "--node" in words else 4)
+    assert main([*words.split(), "--from", "typo"]) == EXIT_FAILED
+    assert f"no backup in {tmp_path}/typo" in capsys.readouterr().err
+    assert os.listdir(tmp_path) == ["backups"]
 
 
 def test_retention_fails__the_command_fails_but_reports_the_backup(back_up, monkeypatch):
@@ -224,8 +313,6 @@ def test_cache_files__are_limited_in_bytes_and_keys_and_count_as_progress(tmp_pa
     archive.verify(folder.child(backup.name), verified.append)
     assert [part.keys for part in backup.cache] == [2, 3, 1]
     assert (sum(copied), sum(verified), backup.floor) == (backup.size, backup.size, 0)
-    with pytest.raises(NotFound, match=f"such as {tmp_path}/{backup.name}"):
-        archive.read_manifest(folder)
 
 
 def test_folder__writes_privately_and_durably_over_a_leftover(tmp_path, syncs):

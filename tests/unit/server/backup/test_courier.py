@@ -9,15 +9,21 @@ from pathlib import Path
 import pytest
 from aiohttp import test_utils, web
 from backup_states import SpilledStates
+from msgspec.structs import replace
 
 from dss.base.errors import StorageFailed
 from dss.cli.backup import commands as backup_command
 from dss.cli.kube import courier
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
-from dss.server.backup.archive import create_backup
+from dss.server.backup.archive import create_backup, read_manifest
 from dss.server.backup.locations import Folder
+from dss.server.storage.manifest import encode_manifest
 from dss.server.storage.seed import SEED_NAME, Seed
+from dss_operator.observe.pod_problems import CHARS_MAX
+
+MANIFEST_READS = ["manifest.json"] * 2
+"""A node reads the manifest to check that the backup is complete, and then to copy it."""
 
 
 class Pod:
@@ -87,30 +93,30 @@ def test_queue_node__downloads_only_its_files_and_needs_no_scratch_space(
     expected = partition_files(pod.folder)
     assert len(expected) == 4
     assert partition_files(data_dir / SEED_NAME) == expected
-    assert pod.requested == ["manifest.json", *expected]
+    assert pod.requested == [*MANIFEST_READS, *expected]
 
 
 def test_broken_connection__only_that_file_is_requested_again(pod, data_dir):
-    pod.outage = (3,)
+    pod.outage = (4,)
     assert pod.restore() == 0
     state, first, *others = partition_files(pod.folder)
-    assert pod.requested == ["manifest.json", state, first, first, *others]
+    assert pod.requested == [*MANIFEST_READS, state, first, first, *others]
 
 
 def test_restarted_init_container__resumes_the_download(pod, data_dir, capsys):
-    pod.outage = range(4, 1_000)
+    pod.outage = range(5, 1_000)
     assert pod.restore() == 1
     assert "is not responding" in capsys.readouterr().err
     pod.outage, pod.requested = (), []
     assert pod.restore() == 0
     expected = partition_files(pod.folder)
-    assert pod.requested == ["manifest.json", *list(expected)[2:]]
+    assert pod.requested == [*MANIFEST_READS, *list(expected)[2:]]
     assert partition_files(data_dir / SEED_NAME) == expected
 
 
 def test_download_fails_once_the_cluster_runs__the_node_starts_empty(pod, data_dir, monkeypatch):
     monkeypatch.setattr(backup_command, "_is_bootstrapped", lambda config: True)
-    pod.outage = range(4, 1_000)
+    pod.outage = range(5, 1_000)
     assert pod.restore() == 0
     assert Seed.open(data_dir) is None
 
@@ -130,7 +136,29 @@ def test_node_of_another_cluster__gets_nothing(pod, data_dir, capsys):
 def test_mistyped_path__is_named(pod, data_dir, capsys):
     pod.folder = pod.folder.with_name("typo")
     assert pod.restore() == 1
-    assert f"no backup in {pod.folder}: check spec.restoreFrom.path" in capsys.readouterr().err
+    assert f"spec.restoreFrom: no backup in {pod.folder}" in capsys.readouterr().err
+
+
+def test_path_is_a_folder_of_backups__the_newest_fit_into_the_clusters_status(
+    pod, data_dir, capsys
+):
+    pod.folder = pod.folder.parent
+    names = [create_backup(Folder(pod.folder), "old", SpilledStates()).name for _ in range(9)]
+    assert pod.restore() == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    assert f": {names[-1]} (7 messages), {names[-2]} (7 messages)" in line
+    assert line.endswith(" and 6 more")
+    assert len(f"restore failed: {line}") <= CHARS_MAX
+
+
+def test_incomplete_backup__is_restored_only_on_request(pod, data_dir, monkeypatch, capsys):
+    manifest = replace(read_manifest(Folder(pod.folder)), cache_error="no primary")
+    (pod.folder / "manifest.json").write_bytes(encode_manifest(manifest))
+    assert pod.restore() == 1
+    assert "restoreFrom.requireComplete: false" in capsys.readouterr().err
+    assert Seed.open(data_dir) is None
+    assert pod.run(lambda url: courier.restore(url, b"ours", require_complete=False)) == 0
+    assert Seed.open(data_dir) is not None
 
 
 def test_file_outside_the_backup__is_not_served(pod):
