@@ -61,6 +61,7 @@ def manifest_files() -> dict[str, str]:
             _kustomization(namespace=NAMESPACE, resources=["operator.yaml"], images=_images()),
         ),
         "manifests/samples/minimal.yaml": _file(_MINIMAL_NOTE, _sample("demo", {})),
+        "manifests/samples/smallest.yaml": _file(_SMALLEST_NOTE, _sample("demo", _SMALLEST_SPEC)),
         "manifests/samples/backlog.yaml": _file(_BACKLOG_NOTE, _sample("demo", _backlog_spec())),
         "manifests/samples/full.yaml": _file(_FULL_NOTE, _sample("demo", _full_spec())),
         "manifests/samples/backup.yaml": _file(_BACKUP_NOTE, *_backup_sample()),
@@ -77,8 +78,8 @@ _NAMESPACED_NOTE: Final = """\
 # first: kubectl apply -f manifests/crd.yaml (and each *-crd.yaml whose resource you need).
 """
 _KEEP_NOTE: Final = """\
-# This policy blocks deletion of the CRDs, so `kubectl delete -k manifests` keeps the clusters. That
-# command also deletes this policy, so the operator creates a second one that survives it.
+# This policy blocks deletion of the CRDs and of the namespace, so `kubectl delete -k manifests`
+# keeps all volumes. That command also deletes this policy, so the operator creates a second one.
 """
 _RBAC_NOTE: Final = """\
 # The operator's minimal permissions. nodes/dss/deploy/kube/rbac.py gives the reason for each.
@@ -91,10 +92,22 @@ _OPERATOR_NOTE: Final = """\
 # An empty WATCH_NAMESPACE means all namespaces. For a single namespace, use manifests/namespaced.
 """
 _MINIMAL_NOTE: Final = """\
-# 3 lock, 3 queue, 2 cache nodes, a Redis pair, Prometheus and Grafana:
+# The defaults: 3 lock, 3 queue, 2 cache nodes, a Redis pair, Prometheus and Grafana, with TLS.
+# For a cluster of four pods, see smallest.yaml.
 #   kubectl apply -f manifests/samples/minimal.yaml
 #   kubectl wait --for=condition=Ready dss/demo --timeout=5m
 """
+_SMALLEST_NOTE: Final = """\
+# Four pods, for development: one node of each role, and one Redis. Nothing is replicated, so a
+# restart interrupts service, and a lost volume loses its data. replicationFactor cannot change.
+"""
+_SMALLEST_SPEC: Final = {
+    "lock": {"replicas": 1},
+    "queue": {"replicas": 1, "replicationFactor": 1, "partitions": 4},
+    "cache": {"replicas": 1},
+    "redis": {"replicas": 1},
+    "monitoring": {"prometheus": {"enabled": False}, "grafana": {"enabled": False}},
+}
 _BACKLOG_NOTE: Final = """\
 # Queue nodes whose memory and volumes fit a backlog of several gigabytes. For other sizes, see
 # docs/operations/production.md.
@@ -296,6 +309,7 @@ def _backlog_spec() -> Object:
 def _full_spec() -> Object:
     spec = default_spec()
     spec["ingress"] |= {"enabled": True, "host": "dss.local", "className": "contour"}
+    spec["ingress"]["tls"] = {"secretName": "dss-local"}
     return spec
 
 

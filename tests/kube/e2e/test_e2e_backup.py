@@ -26,7 +26,8 @@ def restore(copy: Cluster, ledger: Ledger, place: Object, replicas: int = 1) -> 
     partitions = ledger.cluster.resource()["spec"]["queue"]["partitions"]
     queue = {"replicas": replicas, "replicationFactor": replicas, "partitions": partitions}
     counts = {"lock": {"replicas": replicas}, "queue": queue}
-    copy.apply(small_spec(image=NODE_IMAGE, reclaim="Delete", restoreFrom=place, **counts))
+    source = {"restoreFrom": place, "tls": {"enabled": True}}
+    copy.apply(small_spec(image=NODE_IMAGE, reclaim="Delete", **source, **counts))
     log(f"restored: from apply to Ready: {copy.wait():.1f} s")
     copy.wait("Restored")
     assert place["path"].rpartition("/")[2] in copy.condition("Restored", "message")
