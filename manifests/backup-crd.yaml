@@ -239,8 +239,22 @@ spec:
                   - cache
                   - results
                   - sessions
-                description: Also save the task results, Django's sessions, or the whole cache.
+                description: Also save all keys that are named like results, Django's sessions, or the
+                  whole cache.
                 default: []
+              exclude:
+                type: array
+                x-kubernetes-list-type: atomic
+                maxItems: 1
+                items:
+                  type: string
+                  enum:
+                  - results
+                description: Do not save task results.
+                default: []
+              requireComplete:
+                type: boolean
+                description: Fail a backup that lacks cache values. Unset means true.
             required:
             - cluster
             - to
@@ -269,7 +283,7 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: 'The condition type: Ready.'
+                      description: 'The condition type: Ready, or VolumeRetained for a PVC.'
                     status:
                       type: string
                       description: Whether the condition is true.
@@ -327,6 +341,9 @@ spec:
                   message:
                     type: string
                     description: The cause of the failure.
+                  cacheError:
+                    type: string
+                    description: Why the backup lacks cache values, if that is the cause.
               previousClusters:
                 type: array
                 description: The last backup of each previous cluster with this name, newest first.

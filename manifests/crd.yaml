@@ -2556,6 +2556,9 @@ spec:
                         or trailing ''/'''
                     description: The folder on the volume or in the bucket.
                     default: ''
+                  requireComplete:
+                    type: boolean
+                    description: Refuse a backup that lacks cache values. Unset means true.
                 x-kubernetes-validations:
                 - rule: '(self.claimName != '''' ? 1 : 0) + (self.s3.bucket != '''' ? 1 : 0) == (self.path
                     != '''' ? 1 : 0)'

@@ -108,7 +108,7 @@ spec:
     controller: contour
     annotations: {}
     tls:
-      secretName: ''
+      secretName: dss-local
   auth:
     enabled: true
     allowedHosts: []

@@ -360,7 +360,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the last backup of the DSSBackup {{ $labels.backup }} is incomplete'
-      description: The backup has the locks and queues, but lacks cache values. After a restore, revoked tasks may run and large tasks may fail.
+      description: The backup has the locks and queues, but lacks cache values, such as results and revocations. By default, it counts as failed, and a restore refuses it.
       runbook: docs/reference/runbook.md#dssbackupincomplete
   - alert: DssBackupOld
     expr: dss_operator_backup_due_timestamp_seconds < time()

@@ -2341,6 +2341,9 @@ spec:
                       message: 'spec.restoreFrom.path: expected a path like team/dss, without a leading or trailing ''/'''
                     description: The folder on the volume or in the bucket.
                     default: ''
+                  requireComplete:
+                    type: boolean
+                    description: Refuse a backup that lacks cache values. Unset means true.
                 x-kubernetes-validations:
                 - rule: '(self.claimName != '''' ? 1 : 0) + (self.s3.bucket != '''' ? 1 : 0) == (self.path != '''' ? 1 : 0)'
                   message: 'spec.restoreFrom: expected the path of one backup, with either claimName or s3.bucket'
@@ -3170,8 +3173,21 @@ spec:
                   - cache
                   - results
                   - sessions
-                description: Also save the task results, Django's sessions, or the whole cache.
+                description: Also save all keys that are named like results, Django's sessions, or the whole cache.
                 default: []
+              exclude:
+                type: array
+                x-kubernetes-list-type: atomic
+                maxItems: 1
+                items:
+                  type: string
+                  enum:
+                  - results
+                description: Do not save task results.
+                default: []
+              requireComplete:
+                type: boolean
+                description: Fail a backup that lacks cache values. Unset means true.
             required:
             - cluster
             - to
@@ -3200,7 +3216,7 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: 'The condition type: Ready.'
+                      description: 'The condition type: Ready, or VolumeRetained for a PVC.'
                     status:
                       type: string
                       description: Whether the condition is true.
@@ -3258,6 +3274,9 @@ spec:
                   message:
                     type: string
                     description: The cause of the failure.
+                  cacheError:
+                    type: string
+                    description: Why the backup lacks cache values, if that is the cause.
               previousClusters:
                 type: array
                 description: The last backup of each previous cluster with this name, newest first. Retention never deletes the backups of these clusters.

@@ -14,7 +14,7 @@ from msgspec import Meta
 from dss import __version__
 from dss.base.errors import ConfigProblem
 from dss.base.limits import NODES_PER_ROLE_MAX, PARTITIONS_MAX
-from dss.deploy.backup_spec import BackupLocation
+from dss.deploy.backup_spec import RestoreSource
 from dss.deploy.spec import (
     AuthSpec,
     CacheSpec,
@@ -111,12 +111,12 @@ class DSSCluster(SpecSection, frozen=True, kw_only=True):
         ),
     ] = "Retain"
     restore_from: Annotated[
-        BackupLocation,
+        RestoreSource,
         Meta(
             description="The backup to initialize a new cluster from. It can be removed "
             "once the cluster is ready."
         ),
-    ] = msgspec.field(default=BackupLocation(), name="restoreFrom")
+    ] = msgspec.field(default=RestoreSource(), name="restoreFrom")
     pod_template: PodTemplate = msgspec.field(default_factory=dict)
     policies: PoliciesSpec = PoliciesSpec()
 

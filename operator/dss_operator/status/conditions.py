@@ -344,13 +344,14 @@ def _restored(inputs: StatusInputs) -> Verdict | None:
         if restored:
             return Verdict("True", "Restored", message)
         return Verdict("False", "ExistingData", message)
-    if previous:
+    path = spec.restore_from.path if spec else ""
+    if previous and (previous["status"] != "Unknown" or not path):
         return Verdict(previous["status"], previous["reason"], previous["message"])
-    if spec is None or not spec.restore_from.path:
+    if not path:
         return None
-    return Verdict(
-        "Unknown", "Restoring", f"waiting for the nodes to load {spec.restore_from.path}"
-    )
+    errors = [problem for problem in describe_failing(inputs) if "restore failed: " in problem]
+    message = "; ".join([f"waiting for the nodes to load {path}", *errors[:1]])
+    return Verdict("Unknown", "Restoring", message)
 
 
 # --- ElectionStuck ---

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,7 +18,7 @@ from dss.client import DssError, sync
 from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
-from helpers.processes.dss_up import dss, environment
+from helpers.processes.dss_up import dss, environment, request
 from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.slow
@@ -117,7 +118,7 @@ def test_queue_node_dies_while_jobs_move__the_restored_backup_has_every_job(tmp_
     ):
         made = pool.submit(back_up, nodes)
         while not (made.done() or list(nodes.data_dir.glob("backups/*/group-*"))):
-            pass
+            time.sleep(0.002)
         nodes.kill("queue-1")
         backup, warnings = made.result()
     assert not warnings
@@ -132,6 +133,27 @@ def test_queue_node_dies_while_jobs_move__the_restored_backup_has_every_job(tmp_
 def test_partitions_below_feature_level_8__are_saved_with_a_warning(tmp_path):
     with running(tmp_path, (1, 1, 1), FEATURE_LEVEL_MAX="7", REPLICATION_FACTOR="1") as nodes:
         assert "below feature level 8" in back_up(nodes)[1]
+
+
+def test_large_message_is_deleted__it_stays_only_while_a_backup_holds_it(tmp_path):
+    chunks = [f"celery/message/{letter * 32}/0" for letter in "ab"]
+    with (
+        running(tmp_path, (1, 1, 2), REPLICATION_FACTOR="1") as nodes,
+        sync.connect(nodes.urls("cache")) as client,
+    ):
+
+        def hold(delta):
+            url = f"{nodes.url('cache-1')}/v1/cache:hold-messages"
+            return request("POST", url, {"delta": delta}).body["holds"]
+
+        client.cache.set_many(dict.fromkeys([*chunks, "plain"], b"x"))
+        assert [hold(0), hold(-1), hold(1), hold(1), hold(-1)] == [0, 0, 1, 2, 1]
+        assert client.cache.delete_many([chunks[0], "plain"]) == 2
+        assert set(client.cache.keys()) == set(chunks)
+        assert 0 < client.cache.entry(chunks[0]).ttl <= 600
+        assert hold(-1) == 0
+        client.cache.delete_many(chunks[1:])
+        assert list(client.cache.keys()) == chunks[:1]
 
 
 @contextmanager
@@ -166,4 +188,4 @@ def test_celery_chords_and_large_tasks__continue_after_the_restore(tmp_path):
         celery_worker(nodes, tmp_path),
         sync.connect(nodes.endpoints()) as client,
     ):
-        assert client.queue("celery/celery").stats().dead == 0
+        assert client.queue("celery/celery").stats()["dead"] == 0

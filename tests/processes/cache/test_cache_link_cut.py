@@ -298,7 +298,7 @@ def tagged(cut):
 
 def test_backup__exports_the_valid_values_with_their_tags(cut, tagged):
     fetcher = CacheFetcher(HttpClient([cut.url("cache-1")]), list(tagged), wait_s=1)
-    saved = {value.key: value.tags for value in fetcher}
+    saved = {value.key: value.tags for value in fetcher.values()}
     assert {key: saved.get(key) for key in tagged} == tagged
 
 

@@ -81,6 +81,7 @@ ROUTES = {
     "POST /v1/raft/backoff": (ADMIN, {"group_id": 999}),
     "POST /v1/raft/transfer": (ADMIN, {"group_id": 999}),
     "POST /v1/raft/events": (ADMIN, {"member": "x", "boot_id": "x", "by": "x", "reason": ""}),
+    "POST /v1/raft/groups/{group_id}/mark": (ADMIN, {"backup": "a", "step": "end"}),
     "GET /v1/raft/groups/{group_id}/state": (ADMIN, None),
     "GET /v1/raft/groups/{group_id}/payloads": (ADMIN, None),
     "DELETE /v1/raft/groups/{group_id}/hold": (ADMIN, None),
@@ -158,6 +159,7 @@ ROUTES = {
     "POST /v1/cache:check-tag": ("cache.read", {"tag": NAME, "generation": 1}),
     "POST /v1/cache:forget": ("cache.write", {"tags": BATCH}),
     "POST /v1/cache:delete": ("cache.write", {"keys": BATCH}),
+    "POST /v1/cache:hold-messages": (ADMIN, {"delta": 0}),
     "POST /v1/cache:export": (ADMIN, {"keys": BATCH}),
     "POST /v1/cache:delete-prefix": ("cache.write", {"prefix": NAME}),
 }

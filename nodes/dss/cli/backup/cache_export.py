@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -74,14 +74,17 @@ class CacheFetcher:
         self._client = client
         self._prefixes = tuple(prefixes)
         self._retry_s = min(wait_s, RETRY_S_MAX)
+        self._outage_deadline_s: float | None = None
         self._has_skipped = False
 
-    def __iter__(self) -> Iterator[SavedValue]:
+    def values(self, is_wanted: Callable[[str], bool] = bool) -> Iterator[SavedValue]:
+        """List all keys once, and yield the chosen values among those that are wanted."""
         after: str | None = ""
         try:
             while after is not None:
-                page = self._request("GET", f"/v1/cache:keys{query(after=after)}").json()
-                for saved in self._values([key for key in page["keys"] if self._selects(key)]):
+                page = self.request("GET", f"/v1/cache:keys{query(after=after)}").json()
+                keys = [key for key in page["keys"] if is_wanted(key) and self._selects(key)]
+                for saved in self._values(keys):
                     if self._selects(saved.key, saved):
                         yield saved
                 after = page["next"]
@@ -108,7 +111,7 @@ class CacheFetcher:
     def _values(self, keys: list[str]) -> Iterator[SavedValue]:
         while keys:
             try:
-                body = self._request("POST", "/v1/cache:export", {"keys": keys[:BATCH_ITEMS_MAX]})
+                body = self.request("POST", "/v1/cache:export", {"keys": keys[:BATCH_ITEMS_MAX]})
             except Problem as problem:
                 if problem.status not in (404, 405):
                     raise
@@ -123,7 +126,7 @@ class CacheFetcher:
             self._has_skipped = True
             return None
         try:
-            response = self._request("GET", f"/v1/cache:value{query(key=key)}")
+            response = self.request("GET", f"/v1/cache:value{query(key=key)}")
         except Problem as problem:
             if problem.code != "not_found":
                 raise
@@ -136,13 +139,18 @@ class CacheFetcher:
         self._has_skipped |= self._selects(key, saved)
         return None
 
-    def _request(self, method: str, path: str, body: Any = None) -> Response:
-        deadline_s = time.monotonic() + self._retry_s
+    def request(self, method: str, path: str, body: Any = None) -> Response:
+        """Send a request. Retry it, unless the current outage has already lasted too long."""
+        deadline_s = self._outage_deadline_s or time.monotonic() + self._retry_s
+        self._outage_deadline_s = None
         while True:
             try:
                 return cache_request(self._client, method, path, body)
             except CliError as error:
                 is_final = isinstance(error, Problem) and error.status < 429
-                if is_final or time.monotonic() >= deadline_s:
+                if is_final:
+                    raise
+                if time.monotonic() >= deadline_s:
+                    self._outage_deadline_s = deadline_s
                     raise
             time.sleep(_RETRY_DELAY_S)

@@ -14,10 +14,13 @@ from pathlib import Path
 from typing import Final
 
 from dss.base.errors import DssError, Invalid, StorageFailed
+from dss.base.levels import BACKUP_MARKS_LEVEL
 from dss.base.limits import MIB
 from dss.cli.backup.cache_export import CacheFetcher
+from dss.cli.backup.cache_steps import CacheSteps
 from dss.cli.backup.group_states import StateFetcher
 from dss.cli.backup.listing import open_backup
+from dss.cli.backup.renewal import renewing
 from dss.cli.common import connect
 from dss.cli.common.http import CliError, HttpClient
 from dss.cli.common.progress import progress_printer
@@ -49,15 +52,7 @@ def backup(args: argparse.Namespace) -> int:
     prefixes = args.cache_prefix or ()
     cache = CacheFetcher(client, prefixes, args.wait, included, with_results=with_results)
     with _interrupt_on_sigterm():
-        manifest = archive.create_backup(
-            location,
-            states.cluster_id,
-            states,
-            has_queues=states.has_queues,
-            lock_disks=partial(_lock_disks, client),
-            cache=cache if states.has_cache else (),
-            progress=_progress("copied"),
-        )
+        manifest = _create(location, client, states, cache)
     address = location.child(manifest.name).address
     pruned = Pruned()
     try:
@@ -81,6 +76,32 @@ def backup(args: argparse.Namespace) -> int:
         _print_result(manifest, address, cache.omitted, pruned)
     _check_complete(manifest, _BACKUP_REMEDY, is_required=args.require_complete)
     return 0
+
+
+def _create(
+    location: Location, client: HttpClient, states: StateFetcher, fetcher: CacheFetcher
+) -> archive.Backup:
+    cache = CacheSteps(client, fetcher)
+    holding = cache.holding() if states.has_cache else contextlib.nullcontext()
+    with holding, renewing(states.marks.renew):
+        manifest = archive.create_backup(
+            location,
+            states.cluster_id,
+            states,
+            has_queues=states.has_queues,
+            lock_disks=partial(_lock_disks, client),
+            control_state=cache.control_state() if states.has_cache else (),
+            cache=cache.other_values() if states.has_cache else (),
+            progress=_progress("copied"),
+        )
+    if not states.marks.is_supported:
+        print(
+            f"warning: the cluster is below feature level {BACKUP_MARKS_LEVEL}, so this backup may "
+            "lack work that consumers have meanwhile sent on to another queue. Take another "
+            "backup after the upgrade, or with the consumers stopped",
+            file=sys.stderr,
+        )
+    return manifest
 
 
 def _print_result(

@@ -321,15 +321,7 @@ def read_manifest(folder: Location) -> Backup:
     """
     data = folder.read(MANIFEST_NAME)
     if data is None:
-        backups = [name for name in folder.list_folders() if re.fullmatch(f".+{_STAMP}", name)]
-        hint = (
-            f". Specify one of the backups in it, such as {folder.address}/{backups[-1]}"
-            if backups
-            else ""
-        )
-        raise NotFound(
-            f"{folder.address} is not a complete backup: it has no {MANIFEST_NAME}{hint}"
-        )
+        raise NotFound(f"no backup in {folder.address}: it has no {MANIFEST_NAME}")
     decode_manifest(data, folder.address)  # checks the format version and the checksum
     return msgspec.json.decode(data, type=_ManifestFile).backup
 

@@ -55,7 +55,7 @@ def test_export__follows_pages_and_partial_responses_for_the_chosen_keys():
     fetcher, request = fetch(
         first, values(None, "app/a"), values(REVOKED), page(CHUNK), values(CHUNK)
     )
-    assert [each.key for each in fetcher] == ["app/a", REVOKED, CHUNK]
+    assert [each.key for each in fetcher.values()] == ["app/a", REVOKED, CHUNK]
     requested = [call.args[3]["keys"] for call in request.call_args_list if call.args[3]]
     assert requested == [["app/gone", "app/a", REVOKED], [REVOKED], [CHUNK]]
 
@@ -66,7 +66,7 @@ def test_export__follows_pages_and_partial_responses_for_the_chosen_keys():
 def test_request_fails__only_an_outage_is_retried_and_only_for_the_wait(error, attempts):
     fetcher, request = fetch(page(REVOKED), *[error] * 9, wait_s=1)
     with pytest.raises(Unavailable, match=str(error)):
-        list(fetcher)
+        list(fetcher.values())
     assert request.call_count == 1 + attempts
 
 
@@ -74,7 +74,7 @@ def test_request_fails__only_an_outage_is_retried_and_only_for_the_wait(error, a
 def test_older_node__supplies_control_state_but_no_other_keys(status, ttl, ttl_ms):
     value = Response(200, {"Content-Type": "a/b"} | ttl, b"v", "")
     responses = page("app/a", CHUNK, REVOKED), problem(status), problem(404, "not_found"), value
-    found = iter(fetch(*responses)[0])
+    found = fetch(*responses)[0].values()
     saved = next(found)
     assert saved == SavedValue(REVOKED, b"v", "a/b", ttl_ms, int(saved.saved_unix_ms))
     assert saved.saved_unix_ms == pytest.approx(time.time() * 1_000, abs=60_000)
@@ -84,7 +84,7 @@ def test_older_node__supplies_control_state_but_no_other_keys(status, ttl, ttl_m
 
 def test_older_node_refuses_a_read__the_key_does_not_count_as_missing():
     with pytest.raises(Unavailable, match="403"):
-        list(fetch(page(REVOKED), problem(404), problem(403))[0])
+        list(fetch(page(REVOKED), problem(404), problem(403))[0].values())
 
 
 def test_kinds__match_the_keys_that_the_integrations_build():
@@ -106,11 +106,11 @@ def test_kinds__match_the_keys_that_the_integrations_build():
 def test_older_node__supplies_results_and_the_backup_is_complete():
     result = Response(200, {"Content-Type": "application/json"}, b"1", "")
     fetcher, _ = fetch(page("dss/results/q/1", "shop/task/7"), problem(404), result, result)
-    assert [saved.key for saved in fetcher] == ["dss/results/q/1"]
+    assert [saved.key for saved in fetcher.values()] == ["dss/results/q/1"]
     assert fetcher.omitted == {"results": 1}
 
 
 def test_keys_that_cannot_be_results__are_never_read():
     others = [f"user/{number}" for number in range(999)]
     fetcher, request = fetch(page(*others, next="x"), page("flask:view//task/7", "task/7"))
-    assert (list(fetcher), request.call_count) == ([], 2)
+    assert (list(fetcher.values()), request.call_count) == ([], 2)

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
-from backup_states import States
+from backup_states import LOG_MS, States
 
 from dss.base.errors import (
     EXIT_CONFIG,
@@ -23,6 +23,7 @@ from dss.base.errors import (
     NotFound,
     StorageFailed,
 )
+from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import MIB
 from dss.cli.backup import commands
 from dss.cli.common.progress import PROGRESS_EVERY_S
@@ -34,6 +35,7 @@ from dss.deploy.render_local import render_local
 from dss.server.backup import archive
 from dss.server.backup.locations import Folder, open_location
 from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.core.queues.commands import MarkBackup
 from dss.server.storage import files
 from dss.server.storage.cache_files import CACHE_SEED_NAME, SavedValue
 from dss.server.storage.seed import SEED_NAME
@@ -70,20 +72,30 @@ def node():
     def state(group):
         part, data = states.state(group)
         node.response_headers = {
-            "DSS-Cluster-Id": "c", "DSS-SHA256": part.sha256, "DSS-Index": "2", "DSS-Log-Ms": "5",
+            "DSS-Cluster-Id": "c", "DSS-SHA256": part.sha256, "DSS-Index": "2",
+            "DSS-Log-Ms": str(LOG_MS),
         }  # fmt: skip
         return 200, data
 
     def export(body):
         return 200, msgspec.msgpack.encode([SavedValue(k, b"v", "", 0, 0) for k in body["keys"]])
 
-    states = States()
-    leaders = [{"group_id": group, "role": "leader"} for group in states.machines]
+    def mark(body):
+        command = MarkBackup(body["backup"], body["step"], 60_000)
+        status, result = states.machines[16].apply(9, LOG_MS, [command])[0]
+        body = msgspec.to_builtins(result)
+        return status, body if status == 200 else body | {"detail": body["message"]}
+
+    states = States(FEATURE_LEVEL)
+    leader = {"role": "leader", "feature_level": FEATURE_LEVEL}
+    leaders = [leader | {"group_id": group} for group in states.machines]
     node = Node({
         "GET /v1/raft/status": (200, {"groups": leaders}),
         MEMBERS: members("disk"),
         KEYS: (200, {"keys": ["celery/revoked/1", "app/a"], "next": None}),
         "POST /v1/cache:export": export,
+        "POST /v1/cache:hold-messages": (200, {"holds": 1}),
+        "POST /v1/raft/groups/16/mark": mark,
         **{f"GET /v1/raft/groups/{g}/state.*": lambda _, g=g: state(g) for g in states.machines},
     })  # fmt: skip
     set_roles(node, "lock", "queue", "cache")
@@ -118,6 +130,35 @@ def test_backup__reports_its_contents_and_what_retention_deleted(node, back_up):
     out, err = back_up()
     assert (out.endswith("UTC\n"), err) == (True, "")
     assert signal.getsignal(signal.SIGTERM) is handler
+
+
+HOLD, MARK = "POST /v1/cache:hold-messages", "POST /v1/raft/groups/16/mark"
+CHUNK = f"celery/message/{'a' * 32}/0"
+
+
+def test_backup__saves_control_state_before_the_seal_and_large_messages_after_it(node, back_up):
+    node.replies[KEYS] = 200, {"keys": ["dss/results/q/1", CHUNK, "celery/revoked/1"], "next": None}
+    back_up()
+    posts = [body for request, body in node.requests if request.startswith("POST")]
+    steps = [body.get("step") or body.get("keys") or body["delta"] for body in posts]
+    assert steps == [
+        1, "begin", ["celery/revoked/1"], "seal", [CHUNK], 0, -1, ["dss/results/q/1"], "end",
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize("reply", [(200, {"holds": 0}), (503, {"code": "unavailable"})])
+def test_large_messages_were_not_held__the_backup_is_incomplete_if_it_has_any(node, back_up, reply):
+    node.replies[HOLD] = reply
+    back_up()
+    node.replies[KEYS] = 200, {"keys": [CHUNK], "next": None}
+    assert "large messages that were acknowledged during the backup" in back_up(exit_code=1).err
+
+
+def test_mark_has_expired__the_backup_fails_and_leaves_nothing(node, back_up, tmp_path):
+    mark = node.replies[MARK]
+    node.replies[MARK] = lambda body: (mark(body), mark(body | {"step": "end"}))[0]
+    assert "has expired" in back_up(exit_code=75).err
+    assert not list(tmp_path.glob("backups/*/*"))
 
 
 @pytest.fixture
