@@ -35,6 +35,7 @@ from dss.remediation import Record
 from dss.server.config.variables import TEST_MODES
 from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
+from dss_operator.changes.monitoring import prometheus_predates_token
 from dss_operator.changes.mover import Mover
 from dss_operator.changes.redis import RedisStep, current_stage, switch_over
 from dss_operator.changes.remediator import Remediator, policy_of, sample_interval_s
@@ -423,6 +424,7 @@ class ClusterReconciler:
 
         live = (*observed.owned.values(), *observed.pods.values())
         restoring = restore_containers(live)
+        image = node_image(resource, observed, self._deps.settings.node_image)
         ref = ClusterRef(
             name=self.name,
             namespace=self.namespace,
@@ -435,12 +437,12 @@ class ClusterReconciler:
             redis_stage=current_stage(resource, observed),
             restore_predates_token=predates_session_token(restoring),
             restore_in_use=bool(restoring),
+            prometheus_predates_token=prometheus_predates_token(resource, observed, image),
             omitted_defaults=omitted_defaults(resource.spec, live),
             unavailable=max_unavailable(
                 self.name, with_current_members(resource.spec, observed), observed, wall
             ),
         )
-        image = node_image(resource, observed, self._deps.settings.node_image)
         return ReconcileContext(
             spec=msgspec.structs.replace(resource.spec, image=image),
             ref=ref,

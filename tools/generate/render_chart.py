@@ -236,18 +236,27 @@ namespaceSelector:
 """
 
 
+_TOKEN: Final = """\
+authorization:
+  credentials:
+    name: {{ .Values.monitoring.tokenSecret | quote }}
+    key: token
+"""
+
+
 def _monitoring() -> str:
     """Return the template of the ServiceMonitors, PrometheusRule and Grafana dashboards."""
     nodes = {
         "selector": {"matchLabels": {"app.kubernetes.io/name": "dss"}},
         "namespaceSelector": "$namespaces",
-        "endpoints": [all_clusters_endpoint()],
+        "endpoints": [all_clusters_endpoint() | {"authorization": "$token"}],
     }
     operator = {"selector": {"matchLabels": OPERATOR_LABELS}, "endpoints": [operator_endpoint()]}
     monitors = template(
         _monitoring_object("ServiceMonitor", "dss-nodes", spec=nodes),
         _monitoring_object("ServiceMonitor", "dss-operator", spec=operator),
         namespaces=_NAMESPACES,
+        token=when(".Values.monitoring.tokenSecret", _TOKEN),
     )
     rules = template(
         _monitoring_object("PrometheusRule", "dss", spec="$rules"),

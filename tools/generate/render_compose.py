@@ -20,7 +20,8 @@ from dss.deploy.model import (
     Member,
     ensure_valid,
 )
-from dss.deploy.monitoring.render_prometheus import ALERTMANAGERS_FILE, HEADER
+from dss.deploy.monitoring.render_prometheus import ALERTMANAGERS_FILE, COMPOSE_TOKEN_FILE, HEADER
+from dss.server.config.metrics_token import METRICS_TOKEN_SUFFIX
 from dss.server.config.variables import BY_NAME, PEER_LISTS, QUEUE_MIB, VARIABLES
 
 GUARD_FILE: Final = "settings-guard.yml"
@@ -84,6 +85,8 @@ x-node: &node
 x-node-environment: &node-environment
   DATA_DIR: /data
   BIND_HOST: 0.0.0.0
+  # The ports are published on 127.0.0.1 only. Set AUTH_TOKENS before you publish them elsewhere.
+  NO_AUTH: "1"
 {environment}
 """
 
@@ -136,6 +139,41 @@ _SUPPORT: Final = """\
       retries: 6
       start_period: 600s
 
+  # Writes Prometheus's credentials and exits, so that Prometheus never holds the cluster secret.
+  prometheus-setup:
+    <<: *hardened
+    extends: {redis_guard}
+    # This image has Perl, which computes the bcrypt hash.
+    image: {redis}
+    user: "65534:65534"
+    # Prometheus knows the names of the queues, so it needs a login if the nodes have tokens.
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        umask 077
+        printf '%s{token_suffix}' "$$CLUSTER_SECRET" | sha256sum | cut -c 1-64 \\
+          > {token_file}
+        perl > /prometheus/web.new <<'END'
+        exit unless $$ENV{{HAS_TOKENS}};
+        my $$salt = join "", map {{ ("a" .. "z")[rand 26] }} 1 .. 21;
+        my $$hash = crypt $$ENV{{PROMETHEUS_PASSWORD}}, "\\$$2b\\$$10\\$$" . $$salt . "e";
+        die "bcrypt is not available" unless $$hash =~ /^.2b/;
+        print "basic_auth_users:\\n  '", $$ENV{{PROMETHEUS_USER}} =~ s/'/''/gr, "': $$hash\\n";
+        END
+        mv /prometheus/web.new /prometheus/web.yml
+    environment:
+      CLUSTER_SECRET: "${{CLUSTER_SECRET-}}"
+      HAS_TOKENS: "${{AUTH_TOKENS:+1}}"
+      PROMETHEUS_USER: ${{GRAFANA_ADMIN_USER:-admin}}
+      PROMETHEUS_PASSWORD: ${{GRAFANA_ADMIN_PASSWORD:-admin}}
+    tmpfs: ["/tmp:size=1m,mode=1777", "/data:size=1m"]
+    network_mode: none
+    volumes: ["prometheus-data:/prometheus"]
+    mem_limit: 64m
+    cpus: 1.0
+    pids_limit: 16
+
   prometheus:
     <<: *hardened
     # Prometheus needs no secret. This only keeps a failing `up` from pulling its image.
@@ -162,12 +200,19 @@ _SUPPORT: Final = """\
     volumes:
       - ./prometheus:/etc/prometheus:ro
       - prometheus-data:/prometheus
+    depends_on:
+      prometheus-setup: {{condition: service_completed_successfully}}
     restart: unless-stopped
     mem_limit: 512m
     cpus: 1.0
     pids_limit: 128
     healthcheck:
-      test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:{prometheus_port}/-/ready"]
+      # A login also applies to this path.
+      test:
+        - CMD-SHELL
+        - >-
+          wget -S -O /dev/null http://127.0.0.1:{prometheus_port}/-/ready 2>&1 |
+          grep -qE 'HTTP/1.. (200|401)'
       interval: 5s
       timeout: 30s
       retries: 6
@@ -181,6 +226,8 @@ _SUPPORT: Final = """\
     environment:
       GF_SECURITY_ADMIN_USER: ${{GRAFANA_ADMIN_USER:-admin}}
       GF_SECURITY_ADMIN_PASSWORD: ${{GRAFANA_ADMIN_PASSWORD:-admin}}
+      PROMETHEUS_USER: ${{GRAFANA_ADMIN_USER:-admin}}
+      PROMETHEUS_PASSWORD: ${{GRAFANA_ADMIN_PASSWORD:-admin}}
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
       GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
@@ -257,6 +304,7 @@ _TLS_VOLUME: Final = """\
 """
 
 _PROMETHEUS_STORAGE: Final = """\
+      - --web.config.file=/prometheus/web.yml
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB"""
@@ -312,6 +360,8 @@ def render_compose(cluster: DSSCluster) -> str:
         redis_limit=_setting("REDIS_CONTAINER_MIB"),
         prometheus=cluster.monitoring.prometheus.image,
         alertmanagers=ALERTMANAGERS_FILE,
+        token_file=COMPOSE_TOKEN_FILE,
+        token_suffix=METRICS_TOKEN_SUFFIX,
         grafana=cluster.monitoring.grafana.image,
         prometheus_port=PROMETHEUS_PORT,
         prometheus_storage=_PROMETHEUS_STORAGE,

@@ -70,7 +70,8 @@ _DOCUMENT = """\
 # Configuration
 
 A node reads all its settings from environment variables. `make up` and `dss up` set them for you,
-and warn about those of yours that they override, such as the election timeouts.
+and warn about those of yours that they override, such as the election timeouts. They obey
+`MEMORY_URL`, `TLS`, `AUTH_TOKENS`, `CLUSTER_SECRET` and `REPLICATION_FACTOR`.
 The container images start a node with `dss node`. Only Docker Compose reads the `.env` file.
 
 * An empty value counts as unset. To read a variable `X` from a file, set `X_FILE=/path`.

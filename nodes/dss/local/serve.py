@@ -24,7 +24,7 @@ from dss.local.datadir import DataDir, NodeCounts
 from dss.local.options import ServeOptions
 from dss.local.single_process import Settings, SingleProcess
 from dss.server.common import internal_limits
-from dss.server.config.config import is_loopback
+from dss.server.config.config import load_variables
 from dss.server.node.process import prepare_process
 from dss.server.observe import resources
 from dss.server.storage.identity import access_errors
@@ -66,12 +66,7 @@ def serve(options: ServeOptions, environ: Mapping[str, str]) -> int:
 
 def _check_options(options: ServeOptions, environ: Mapping[str, str]) -> None:
     given = {name.removesuffix("_FILE") for name, value in environ.items() if value.strip()}
-    if not is_loopback(options.host) and "AUTH_TOKENS" not in given and not options.no_auth:
-        raise ConfigProblem(
-            f"other machines may reach {options.host}, but no bearer tokens are configured, so "
-            "anyone could read and delete the data. Set AUTH_TOKENS_FILE "
-            "(docs/operations/tokens.md). If only trusted clients can reach the port, add --no-auth"
-        )
+    load_variables(environ, "AUTH_TOKENS", "NO_AUTH", host=options.host)
     if "TLS_CERT" in given and (options.tls or "TLS" not in given):
         raise ConfigProblem(
             "TLS_CERT_FILE is set, but would not be used. To use it, set TLS=require, and omit "

@@ -25,7 +25,7 @@ from dss.local import port_owners
 from dss.server.api.common.plaintext import PlaintextClients
 from dss.server.api.http_server.shared_port import SharedPort
 from dss.server.common import internal_limits
-from dss.server.config.config import load_node_config
+from dss.server.config.config import is_set, load_node_config
 from dss.server.config.nodes import NodeConfig
 from dss.server.config.variables import PEER_LISTS
 from dss.server.node.node import Node
@@ -162,7 +162,7 @@ def _node_configs(settings: Settings, ports: Iterator[int]) -> list[NodeConfig]:
     for name, role in PEER_LISTS.items():
         peer = {"id": f"{role}-1", "host": HOST, "port": next(ports), "peer_port": next(ports)}
         shared[name] = json.dumps([peer])
-    if not _is_set(user, "TLS_CA_FILE") and "TLS_CERT_FILE" in user:
+    if not is_set(user, "TLS_CA_FILE") and "TLS_CERT_FILE" in user:
         user["TLS_CA_FILE"] = user["TLS_CERT_FILE"]  # The process verifies no peer's certificate.
     nodes = render_local(
         cluster_of(1, 1, 1),
@@ -175,15 +175,11 @@ def _node_configs(settings: Settings, ports: Iterator[int]) -> list[NodeConfig]:
         own = {
             name: value
             for name, value in (node.env | shared).items()
-            if not (name in _OVERRIDABLE and _is_set(user, name))
+            if not (name in _OVERRIDABLE and is_set(user, name))
         }
         inherited = {name: user[name] for name in user if name.removesuffix("_FILE") not in own}
         configs.append(load_node_config(inherited | own))
     return configs
-
-
-def _is_set(environ: Mapping[str, str], name: str) -> bool:
-    return bool(environ.get(name, "").strip() or environ.get(f"{name}_FILE", "").strip())
 
 
 def _reserved_bytes(settings: Settings, config: NodeConfig, lock_bytes: int) -> int:

@@ -34,6 +34,7 @@ from dss.local.screen import Screen
 from dss.local.supervisor import NodeCommand, Supervisor
 from dss.local.terminal import own_foreground
 from dss.server.common import internal_limits
+from dss.server.config.config import is_set, load_variables
 from dss.server.config.variables import QUEUE_MIB
 from dss.server.storage.identity import access_errors
 
@@ -46,6 +47,8 @@ _STOP_POLL_INTERVAL_S = 0.5
 _ROLES = ("lock", "queue", "cache")
 _TEST_VARIABLES = ("TEST_MODE", "ALLOW_TEST_MODE")
 """Variables that inject election faults in DSS's own tests. Only lock nodes inherit them."""
+_OBEYED = ("MEMORY_URL", "CLUSTER_SECRET", "REPLICATION_FACTOR")
+"""The variables that protect data, so the user's value replaces the one of a local cluster."""
 
 
 def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
@@ -64,12 +67,10 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             f"--lock {options.lock}: expected an odd number, because an even number tolerates no "
             f"more failures than one node fewer. Try: {options.command_line(lock=options.lock + 1)}"
         )
-    if options.memory and options.memory_mib:
-        raise ConfigProblem(
-            "--memory-mib limits only the default backing store, so it cannot be combined with "
-            "--memory. For Redis, set maxmemory and an eviction policy; for SQLite, add "
-            "?max_mib=N to the URL"
-        )
+    given = load_variables(environ, "MEMORY_URL", "TLS")
+    _check_protections(options, environ, given["MEMORY_URL"])
+    memory_url = options.memory or given["MEMORY_URL"]
+    tls_mode = "require" if options.tls else given["TLS"]
     headers = authorization()
     cluster = cluster_of(options.lock, options.queue, options.cache)
     background = detach.fork() if options.detach else None
@@ -83,13 +84,13 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             data.path,
             base_port=options.base_port,
             cluster_secret=data.secret(),
-            memory_url=options.memory,
+            memory_url=memory_url,
             memory_mib=options.memory_mib,
         )
         ports = [port for node in nodes for port in node.ports]
         port_owners.check_free(HOST, ports, options)
-        if options.tls:
-            nodes = _with_tls(nodes, data.path / "tls")
+        if tls_mode != "off":
+            nodes = _with_tls(nodes, data.path / "tls", tls_mode)
         data.save_counts(options.lock, options.queue, options.cache)
         with own_foreground(environ), port_owners.reserved(HOST, ports):
             return asyncio.run(
@@ -97,7 +98,26 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             )
 
 
-def _with_tls(nodes: Sequence[LocalNode], path: Path) -> tuple[LocalNode, ...]:
+def _check_protections(options: UpOptions, environ: Mapping[str, str], memory_url: str) -> None:
+    """Refuse to start rather than ignore the user's backing store or certificate."""
+    if options.memory and memory_url not in ("", options.memory):
+        raise ConfigProblem(
+            "--memory and MEMORY_URL name different backing stores. Remove one of the two"
+        )
+    if options.memory_mib and (options.memory or memory_url):
+        raise ConfigProblem(
+            "--memory-mib limits only the default backing store, so it cannot be combined with "
+            "--memory or MEMORY_URL. For Redis, set maxmemory and an eviction policy; for SQLite, "
+            "add ?max_mib=N to the URL"
+        )
+    if is_set(environ, "TLS_CERT_FILE"):
+        raise ConfigProblem(
+            "TLS_CERT_FILE is set, but would not be used, because each node needs a certificate "
+            "of its own. Unset it and add --tls, which creates them, or run dss serve"
+        )
+
+
+def _with_tls(nodes: Sequence[LocalNode], path: Path, mode: str) -> tuple[LocalNode, ...]:
     """Issue or renew the nodes' certificates in `path`, and return the nodes set to use them."""
     from dss.local.certificates import CertificateDirectory
     from dss.server.pki.authority import Subject
@@ -110,7 +130,7 @@ def _with_tls(nodes: Sequence[LocalNode], path: Path) -> tuple[LocalNode, ...]:
     return tuple(
         msgspec.structs.replace(
             node,
-            env=node.env | directory.variables(node.id) | {"TLS": "require"},
+            env=node.env | directory.variables(node.id) | {"TLS": mode},
             url=node.url.replace("http:", "https:"),
         )
         for node in nodes
@@ -134,7 +154,8 @@ class _Cluster:
         self._options = options
         self._data = data
         self._background = background
-        self._ca_file = data.path.absolute() / "tls" / "ca.crt" if options.tls else None
+        has_tls = "TLS" in nodes[0].env
+        self._ca_file = data.path.absolute() / "tls" / "ca.crt" if has_tls else None
         self._log = log_dir / "up.log"
         self._screen = Screen(out, environ, detach.LogFile(self._log) if background else None)
         self._environ = environ
@@ -165,6 +186,11 @@ class _Cluster:
             self._screen.line(
                 f"warning: dss up ignores {', '.join(ignored)}, and uses its own values. See its "
                 "--help for options, or start each node with dss node"
+            )
+        if "@" in self._options.memory:
+            self._screen.line(
+                "warning: every user of this machine can read the password in --memory. Change "
+                "it, and set MEMORY_URL instead"
             )
         self._supervisor.start()
         watcher = asyncio.create_task(self._watch_stop_requests())
@@ -313,7 +339,11 @@ class _Cluster:
 
 def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:
     """Return a node's environment: the user's variables, overridden by the node's own settings."""
-    own = {"TLS": "off"} | node.env
+    own = {
+        name: value
+        for name, value in ({"TLS": "off"} | node.env).items()
+        if not (name in _OBEYED and is_set(environ, name))
+    }
     inherited = {
         name: value for name, value in environ.items() if name.removesuffix("_FILE") not in own
     }

@@ -13,6 +13,7 @@ import logging
 from http import HTTPStatus
 from typing import Any, Final
 
+from dss.deploy.kube.nodes import without_no_auth
 from dss.deploy.kube.pods import CONFIG_CHECKSUM, RESTARTED_AT, without_spreading
 from dss.deploy.kube.restore import without_restore
 from dss_operator.changes.rollout import (
@@ -112,9 +113,11 @@ def _restart_fields(template: Object) -> tuple[Any, ...]:
     """Return the parts of a pod template whose change requires a restart.
 
     The restore init container changes on its own only by being removed, once it has no more work.
+    NO_AUTH changes on its own only when an operator upgrade adds it, and a running node has no use
+    for it.
     """
     notes = template["metadata"].get("annotations") or {}
-    spec = without_restore(without_spreading(template["spec"]))
+    spec = without_no_auth(without_restore(without_spreading(template["spec"])))
     return spec, [notes.get(name) for name in RESTART_ANNOTATIONS]
 
 

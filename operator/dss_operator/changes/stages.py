@@ -98,13 +98,16 @@ def _with_running_defaults(spec: DSSCluster, context: ReconcileContext) -> DSSCl
 
 
 async def refresh_mounted_files(context: ReconcileContext, kube: Kube) -> None:
-    """Annotate the pods of the members and of a Redis with TLS, to refresh their mounted files.
+    """Annotate the pods of the members, Prometheus and a Redis with TLS, to refresh their files.
 
     Without a change to the pod, a kubelet refreshes ConfigMaps and Secrets only about once a
     minute.
     """
     patch = {"metadata": {"annotations": {FILES_CHANGED: f"{context.now:.0f}"}}}
     pods = list(pods_by_member(context.observed).values())
+    # Prometheus needs its new token as soon as the nodes have a new cluster secret.
+    if prometheus := context.observed.pods.get(f"{context.ref.name}-prometheus-1"):
+        pods.append(prometheus)
     redis = redis_pods(context.observed, context.ref.name).values()
     for pod in [*pods, *redis] if context.spec.tls.enabled else pods:
         try:

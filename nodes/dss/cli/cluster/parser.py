@@ -71,8 +71,8 @@ def _add_up(commands: Commands) -> None:
                     help="directory for the nodes' logs (default: DATA_DIR/logs)")  # fmt: skip
     up.add_argument(
         "--memory", type=_memory, metavar="URL",
-        help="the cache's backing store, such as redis://127.0.0.1:6379/0 (default: a SQLite file "
-        "in DATA_DIR)",
+        help="the cache's backing store, such as redis://127.0.0.1:6379/0; put a URL with a "
+        "password in MEMORY_URL instead (default: MEMORY_URL, or a SQLite file in DATA_DIR)",
     )  # fmt: skip
     up.add_argument(
         "--memory-mib", type=lambda text: bounded_int(text, MEMORY_MIB_MIN, MEMORY_MIB_MAX),
@@ -82,7 +82,8 @@ def _add_up(commands: Commands) -> None:
     )  # fmt: skip
     up.add_argument(
         "--tls", action="store_true",
-        help="require TLS on all ports, with certificates that are created in DATA_DIR/tls",
+        help="require TLS on all ports, with certificates that are created in DATA_DIR/tls, as "
+        "TLS=require does",
     )  # fmt: skip
     up.add_argument(
         "-d", "--detach", action="store_true",
@@ -111,8 +112,7 @@ def _add_serve(commands: Commands) -> None:
     )  # fmt: skip
     serve.add_argument("--port", type=lambda text: bounded_int(text, 1, 65_535), default=8_001,
                        help="the port for clients and the console (default: 8001)")  # fmt: skip
-    serve.add_argument("--no-auth", action="store_true",
-                       help="allow any --host without bearer tokens")  # fmt: skip
+    _add_no_auth(serve)
     serve.add_argument(
         "--tls", action="store_true",
         help="require TLS, with a certificate for localhost that is created in DATA_DIR/tls",
@@ -181,7 +181,16 @@ def _add_node(commands: Commands) -> None:
         commands, "node", "run one node, configured by environment variables",
         "Use `dss config check` to list the variables that are missing or invalid.",
     )  # fmt: skip
+    _add_no_auth(node)
     node.set_defaults(run="dss.cli.cluster.processes:node")
+
+
+def _add_no_auth(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--no-auth", action="store_true",
+        help="allow an address that other machines can reach without bearer tokens, as NO_AUTH=1 "
+        "does",
+    )  # fmt: skip
 
 
 def _add_config(commands: Commands) -> None:
@@ -194,6 +203,7 @@ def _add_config(commands: Commands) -> None:
         "--env-file", type=Path, metavar="FILE",
         help="check this Compose .env file (default: check the current environment)",
     )  # fmt: skip
+    _add_no_auth(check)
     add_json(check)
     check.set_defaults(run="dss.cli.cluster.processes:config_check")
 

@@ -20,11 +20,16 @@ if TYPE_CHECKING:
     from dss.server.config.envfile import EnvFile
 
 
+def _environment(args: argparse.Namespace) -> dict[str, str]:
+    """Return the environment, with the option --no-auth as its variable."""
+    return {**os.environ, **({"NO_AUTH": "1"} if args.no_auth else {})}
+
+
 def node(args: argparse.Namespace) -> int:
     """Run one node, configured by environment variables, until SIGTERM."""
     from dss.server.node.process import run
 
-    return run(os.environ)
+    return run(_environment(args))
 
 
 def up(args: argparse.Namespace) -> int:
@@ -54,7 +59,7 @@ def serve(args: argparse.Namespace) -> int:
     from dss.local.options import ServeOptions
     from dss.local.serve import serve as run_server
 
-    defaults, environ = ServeOptions(), os.environ
+    defaults, environ = ServeOptions(), _environment(args)
     options = ServeOptions(
         data_dir=args.data_dir or Path(environ.get("DATA_DIR", "").strip() or defaults.data_dir),
         host=args.host or environ.get("BIND_HOST", "").strip() or defaults.host,
@@ -88,12 +93,12 @@ def down(args: argparse.Namespace) -> int:
     return 0
 
 
-def _certificate_problems() -> list[Problem]:
+def _certificate_problems(environ: dict[str, str]) -> list[Problem]:
     """Return the problem, if any, with the certificate files of an otherwise valid environment."""
     from dss.server.config.config import Problem, load_node_config
     from dss.server.transport.tls import Tls
 
-    config = load_node_config(os.environ)
+    config = load_node_config(environ)
     try:
         if config.tls != "off":
             Tls(config)
@@ -123,7 +128,8 @@ def config_check(args: argparse.Namespace) -> int:
 
     warnings: list[Problem] = []
     if args.env_file is None:
-        problems = check(os.environ) or _certificate_problems()
+        environ = _environment(args)
+        problems = check(environ) or _certificate_problems(environ)
         source = "the environment"
     else:
         from dss.deploy.stack import check_env_file, env_file_warnings

@@ -97,7 +97,7 @@ def render_objects(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
         service = http_service(cluster, ref, "grafana", GRAFANA_PORT)
         objects += [config, service, grafana_stateful_set(cluster, ref, config)]
     if monitoring.service_monitor:
-        objects.append(service_monitor(ref))
+        objects.append(service_monitor(cluster, ref))
     if cluster.ingress.enabled:
         objects.append(ingress(cluster, ref))
     switches = {

@@ -29,6 +29,7 @@ from dss.deploy.kube.pods import (
     secret_volume,
     stateful_set,
 )
+from dss.deploy.kube.secrets import METRICS
 from dss.deploy.kube.tls import BUNDLE, CA_FILE, bundle_name, bundle_volume, tls_mount
 from dss.deploy.model import GRAFANA_PORT, PROMETHEUS_PORT, ROLES, DSSCluster
 from dss.deploy.monitoring.render_grafana import render_dashboards
@@ -41,6 +42,7 @@ from dss.deploy.monitoring.render_prometheus import (
     render_datasource,
     render_prometheus,
     render_rules,
+    with_token,
 )
 from dss.deploy.spec import GRAFANA_IMAGE, PROMETHEUS_IMAGE, AlertmanagerSpec
 
@@ -50,6 +52,13 @@ OPERATOR_METRICS: Final = "dss-operator-metrics"
 """The name of the operator's metrics Service in manifests/operator.yaml."""
 OPERATOR_METRICS_PORT: Final = 8_080
 GRAFANA_SECRET_PATH: Final = "/etc/dss/grafana"  # noqa: S105 - a path
+TOKEN_VOLUME: Final = "metrics-token"  # noqa: S105 - a name
+_TOKEN_PATH: Final = f"/etc/dss/{TOKEN_VOLUME}"
+
+
+def has_metrics_token(cluster: DSSCluster, ref: ClusterRef) -> bool:
+    """Return True if the cluster's Prometheus scrapes with a token, and so knows queue names."""
+    return cluster.auth.enabled and not ref.prometheus_predates_token
 
 
 def prometheus_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
@@ -57,6 +66,8 @@ def prometheus_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
     # SRV records end in the Kubernetes cluster's domain, which a certificate need not name.
     tls = {role: ScrapeTls(CA_FILE, service_host(ref, role)) for role in ROLES if ref.https}
     jobs = dns_jobs({role: f"_http._tcp.{name}" for role, name in services.items()}, tls)
+    if has_metrics_token(cluster, ref):
+        jobs = with_token(jobs, f"{_TOKEN_PATH}/{METRICS}")
     if ref.operator_namespace:
         address = f"{OPERATOR_METRICS}.{ref.operator_namespace}.svc:{OPERATOR_METRICS_PORT}"
         jobs.append(operator_job(address, ref.namespace, ref.name))
@@ -117,6 +128,9 @@ def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object
     name = resource_name(ref, "prometheus")
     volumes = [config_volume("config", name), *[bundle_volume(ref)] * ref.https]
     mounts = [mount("config", "/etc/prometheus"), *[tls_mount()] * ref.https]
+    if has_metrics_token(cluster, ref):
+        volumes.append(secret_volume(TOKEN_VOLUME, resource_name(ref, "tokens"), METRICS))
+        mounts.append(mount(TOKEN_VOLUME, _TOKEN_PATH))
     for index, alertmanager in enumerate(spec.alertmanagers):
         for volume, secret, key in _alertmanager_secrets(index, alertmanager):
             volumes.append(secret_volume(volume, secret, key))
@@ -205,7 +219,7 @@ def grafana_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -
     return stateful_set(cluster, ref, workload)
 
 
-def service_monitor(ref: ClusterRef) -> Object:
+def service_monitor(cluster: DSSCluster, ref: ClusterRef) -> Object:
     """Return a ServiceMonitor with which the user's Prometheus Operator scrapes the nodes.
 
     The Prometheus Operator defines this kind, so a Kubernetes cluster may lack the CRD for it.
@@ -213,6 +227,9 @@ def service_monitor(ref: ClusterRef) -> Object:
     labels = selector(ref, "lock")
     del labels["app.kubernetes.io/component"]
     endpoints = [_tls_endpoint(ref, role) for role in ROLES] if ref.https else [nodes_endpoint()]
+    if cluster.auth.enabled:
+        credentials = {"name": resource_name(ref, "tokens"), "key": METRICS}
+        endpoints = [each | {"authorization": {"credentials": credentials}} for each in endpoints]
     spec = {"selector": {"matchLabels": labels}, "endpoints": endpoints}
     name = resource_name(ref, "nodes")
     return manifest(ref, "monitoring.coreos.com/v1", "ServiceMonitor", name, "cluster", spec=spec)
@@ -227,7 +244,8 @@ def _tls_endpoint(ref: ClusterRef, role: str) -> Object:
 def all_clusters_endpoint() -> Object:
     """Return a ServiceMonitor endpoint that scrapes the nodes of any cluster, with or without TLS.
 
-    It cannot verify certificates, because each cluster has its own CA. A scrape carries no token.
+    It cannot verify certificates, because each cluster has its own CA. Nor can it read a cluster's
+    metrics token, because a ServiceMonitor may use only the Secrets of its own namespace.
     """
     endpoint = nodes_endpoint()
     mode = f"__meta_kubernetes_pod_annotation_{re.sub(r'[./]', '_', TLS_MODE)}"

@@ -48,6 +48,8 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
             a certificate. Adding the mount restarts Redis, so it waits until TLS is turned on.
         restore_predates_token: True if an earlier operator created the restore init containers,
             without the S3 session token. Adding the variable would restart the nodes.
+        prometheus_predates_token: True if an earlier operator created Prometheus, without the
+            metrics token. Adding it restarts Prometheus, so it waits until the nodes are upgraded.
         redis_stage: how far the managed Redis has moved towards `spec.redis.replicas`.
         restore_in_use: True if a pod or pod template has the restore init container.
         omitted_defaults: the default resources that an earlier operator left out, each like
@@ -70,6 +72,7 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
     redis_stage: RedisStage = "single"
     restore_predates_token: bool = False
     restore_in_use: bool = False
+    prometheus_predates_token: bool = False
     omitted_defaults: frozenset[tuple[str, str, str]] = frozenset()
 
     @property

@@ -52,6 +52,7 @@ SECRET_PATH: Final = "/etc/dss/cluster"  # noqa: S105 - a path
 AUTH_PATH: Final = "/etc/dss/auth"
 MEMORY_PATH: Final = "/etc/dss/memory"
 MEMORY_CA_PATH: Final = "/etc/dss/memory-ca"
+NO_AUTH: Final = "NO_AUTH"
 POD_INDEX_LABEL: Final = "apps.kubernetes.io/pod-index"
 
 
@@ -167,8 +168,10 @@ def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Ob
     plain |= {"CLUSTER_SECRET_FILE": f"{SECRET_PATH}/cluster-secret", "LOG_FORMAT": "json"}
     if cluster.auth.enabled:
         plain["AUTH_TOKENS_FILE"] = f"{AUTH_PATH}/tokens.json"
-    elif hosts := [*filter(None, [cluster.ingress.host]), *cluster.auth.allowed_hosts]:
-        plain["ALLOWED_HOSTS"] = ",".join(hosts)
+    else:
+        plain[NO_AUTH] = "1"
+        if hosts := [*filter(None, [cluster.ingress.host]), *cluster.auth.allowed_hosts]:
+            plain["ALLOWED_HOSTS"] = ",".join(hosts)
     if role == "cache":
         memory = memory_secret(cluster, ref)
         if memory:
@@ -191,6 +194,15 @@ def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Ob
         plain |= {"ALLOW_TEST_MODE": "1", "TEST_MODE": ref.test_mode}
     found: list[Object] = [{"name": "POD_INDEX", "valueFrom": index}]
     return found + [{"name": name, "value": value} for name, value in plain.items()]
+
+
+def without_no_auth(spec: Object) -> Object:
+    """Return a pod spec without the variable NO_AUTH, which only permits a node to start."""
+    containers = [
+        container | {"env": [each for each in container.get("env", ()) if each["name"] != NO_AUTH]}
+        for container in spec["containers"]
+    ]
+    return spec | {"containers": containers}
 
 
 def memory_secret(cluster: DSSCluster, ref: ClusterRef) -> tuple[str, str] | None:

@@ -6,6 +6,7 @@ addresses are unknown.
 
 from __future__ import annotations
 
+from dss.deploy.kube.monitoring import has_metrics_token
 from dss.deploy.kube.names import ClusterRef, Object, manifest, resource_name, selector
 from dss.deploy.kube.redis import redis_ports
 from dss.deploy.kube.tls import REDIS_TLS_PORT
@@ -104,10 +105,13 @@ def nodes_only_policy(ref: ClusterRef, component: str, port: int) -> Object:
 def _web(cluster: DSSCluster, ref: ClusterRef, component: str, port: int) -> Object:
     """Return a NetworkPolicy that opens Prometheus's or Grafana's port to its own namespace.
 
-    Users outside the namespace connect with `kubectl port-forward`, or an external Service.
+    Prometheus has no login, so it admits only Grafana if the names of queues need a token. Other
+    users connect with `kubectl port-forward`, or an external Service.
     """
     is_external = cluster.service(component).is_external
-    sources: Object = {} if is_external else {"from": [{"podSelector": {}}]}
+    is_private = component == "prometheus" and has_metrics_token(cluster, ref)
+    pods = {"matchLabels": selector(ref, "grafana")} if is_private else {}
+    sources: Object = {} if is_external else {"from": [{"podSelector": pods}]}
     spec = {
         "podSelector": {"matchLabels": selector(ref, component)},
         "policyTypes": ["Ingress"],

@@ -16,11 +16,14 @@ import msgspec
 from dss.deploy.kube.names import INSTANCE_LABEL, RETAINED, ClusterRef, Object, manifest
 from dss.deploy.kube.nodes import memory_urls
 from dss.deploy.model import DSSCluster
+from dss.server.config.metrics_token import metrics_token
 from dss.server.config.nodes import TokenSpec
 from dss.server.config.tokens import ADMIN, CLIENT, VIEWER
 
 TOKENS: Final = {"admin": ADMIN, "client": CLIENT, "operator": ADMIN, "viewer": VIEWER}
 """Maps the name of each API token that the operator generates to its role."""
+METRICS: Final = "metrics"
+"""The key of the metrics token in the Secret of the tokens. The nodes derive it themselves."""
 ROTATION: Final = "rotation"
 """The Secret key that records which request for a rotation the Secret's values fulfil."""
 _KINDS: Final = ("cluster", "tokens", "auth", "redis", "grafana")
@@ -64,6 +67,7 @@ def render_secrets(
         names = [name for name, role in TOKENS.items() if viewer or role != VIEWER]
         values["tokens"] = {name: existing_or_new("tokens", name) for name in names}
         values["auth"] = {"tokens.json": tokens_file(values["tokens"], extra_tokens)}
+        values["tokens"][METRICS] = metrics_token(values["cluster"]["cluster-secret"])
         if rotation := existing.get(f"{ref.name}-tokens", {}).get(ROTATION):
             values["tokens"][ROTATION] = rotation
     if cluster.redis.enabled:

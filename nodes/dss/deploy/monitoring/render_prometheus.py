@@ -22,6 +22,7 @@ SCRAPE_INTERVAL: Final = "5s"
 RUNBOOK: Final = "docs/reference/runbook.md"
 ALERTMANAGERS_FILE: Final = "/tmp/alertmanagers.yml"  # noqa: S108 - a path in the container
 """The file in which the Compose stack lists the URLs of its Alertmanagers."""
+COMPOSE_TOKEN_FILE: Final = "/prometheus/metrics-token"  # noqa: S105 - a path
 
 
 class ScrapeTls(NamedTuple):
@@ -49,6 +50,9 @@ def render_prometheus(
         alertmanagers: where to send alerts. The default is the URLs in `ALERTMANAGERS_FILE`.
     """
     ensure_valid(cluster)
+    jobs = jobs or with_token(
+        [_job(cluster, role) | _scheme(tls) for role in ROLES], COMPOSE_TOKEN_FILE
+    )
     config: dict[str, Any] = {
         "global": {
             "scrape_interval": SCRAPE_INTERVAL,
@@ -57,11 +61,17 @@ def render_prometheus(
             "external_labels": {"cluster": name or cluster.name},
         },
         "rule_files": ["/etc/prometheus/rules.yml"],
-        "scrape_configs": jobs or [_job(cluster, role) | _scheme(tls) for role in ROLES],
+        "scrape_configs": jobs,
     }
     if alertmanagers != []:
         config["alerting"] = {"alertmanagers": alertmanagers or [_discovered_alertmanagers()]}
     return HEADER + _dump(config)
+
+
+def with_token(jobs: list[dict[str, Any]], file: str) -> list[dict[str, Any]]:
+    """Return `jobs` with the metrics token in `file`, which only the queue nodes need."""
+    token = {"authorization": {"credentials_file": file}}
+    return [job | token if job["job_name"] == "dss-queue" else job for job in jobs]
 
 
 def _discovered_alertmanagers() -> dict[str, Any]:
@@ -157,8 +167,16 @@ def rule_groups(chosen: tuple[Alert, ...]) -> dict[str, Any]:
     return {"groups": [{"name": "dss", "rules": rules}]}
 
 
-def render_datasource(url: str = "http://prometheus:9090") -> str:
-    """Return the Grafana provisioning file for the Prometheus data source."""
+def render_datasource(url: str = "") -> str:
+    """Return the Grafana provisioning file for the Prometheus data source.
+
+    The default is the Compose stack's Prometheus, whose login is in Grafana's environment.
+    """
+    login = {
+        "basicAuth": True,
+        "basicAuthUser": "$PROMETHEUS_USER",
+        "secureJsonData": {"basicAuthPassword": "$PROMETHEUS_PASSWORD"},
+    }
     return HEADER + _dump(
         {
             "apiVersion": 1,
@@ -168,10 +186,11 @@ def render_datasource(url: str = "http://prometheus:9090") -> str:
                     "uid": DATASOURCE_UID,
                     "type": "prometheus",
                     "access": "proxy",
-                    "url": url,
+                    "url": url or "http://prometheus:9090",
                     "isDefault": True,
                     "editable": False,
                     "jsonData": {"timeInterval": SCRAPE_INTERVAL},
+                    **({} if url else login),
                 }
             ],
         }

@@ -92,6 +92,29 @@ def parse_watched(name: str, path: str, text: str) -> Any:
     return settings.values[name]
 
 
+@scrubbed
+def load_variables(environ: Mapping[str, str], *names: str, host: str = "") -> dict[str, Any]:
+    """Return the values of some variables, for a command that configures its nodes itself.
+
+    Args:
+        host: the address on which the command listens. `names` must then include AUTH_TOKENS and
+            NO_AUTH.
+
+    Raises:
+        ConfigProblem: one of these variables is invalid, or `host` would lack authentication.
+    """
+    settings = Settings(environ, ("node", "cluster"), reported=BY_NAME.keys() - names)
+    settings.check_authentication(host)
+    if settings.problems:
+        raise ConfigProblem(report(settings.sorted_problems()))
+    return settings.values
+
+
+def is_set(environ: Mapping[str, str], name: str) -> bool:
+    """Return True if a variable or its `*_FILE` variant has a value."""
+    return bool(environ.get(name, "").strip() or environ.get(f"{name}_FILE", "").strip())
+
+
 def check(environ: Mapping[str, str]) -> list[Problem]:
     """Return all problems in a node's environment. An empty list means the node can start."""
     settings = Settings(environ, ("node", "cluster"))
@@ -252,6 +275,7 @@ class Settings:
                 f"is not set, but BIND_HOST is {host}, which other machines may reach: "
                 f"expected {_expected('CLUSTER_SECRET')}",
             )
+        self.check_authentication(host)
         if (mode := self.values.get("TLS", "off")) != "off":
             for name in ("TLS_CERT_FILE", "TLS_KEY_FILE", "TLS_CA_FILE"):
                 if self.values.get(name) == "":
@@ -260,6 +284,17 @@ class Settings:
         data_dir = self.values.get("DATA_DIR")
         if data_dir and os.path.exists(data_dir) and not os.path.isdir(data_dir):
             self.add("DATA_DIR", f"expected a directory, but {data_dir} is a file")
+
+    def check_authentication(self, host: str) -> None:
+        """Check that a port on `host` has bearer tokens, unless it is local or NO_AUTH is set."""
+        is_open = self.values.get("AUTH_TOKENS") == () and not self.values.get("NO_AUTH")
+        if is_open and not is_loopback(host):
+            message = (
+                f"is not set, but other machines may reach {host}, so anyone could read and "
+                "delete the data. Set AUTH_TOKENS_FILE (docs/operations/tokens.md). If only "
+                "trusted clients can reach the port, set NO_AUTH=1 or add --no-auth"
+            )
+            self.problems.append(Problem("AUTH_TOKENS", message))
 
     def _check_test_mode(self, role: str | None) -> None:
         mode = self.values.get("TEST_MODE")

@@ -88,6 +88,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     test_mode: str = ""
     """The election fault, such as `split-vote`, that this lock node injects in tests, if any."""
     allow_test_mode: bool = False
+    no_auth: bool = False
+    """True if the node may listen on a non-loopback address without tokens."""
 
     def __repr__(self) -> str:
         """Omit the cluster secret, and MEMORY_URL because it may contain a password."""

@@ -9,6 +9,7 @@ import msgspec
 
 from dss.base.limits import NAME_BYTES_MAX, SCOPE_PREFIXES_MAX
 from dss.base.names import size_if_too_long
+from dss.server.config.secret_keys import is_chunk_index
 
 LOCK_READ: Final = "lock.read"
 LOCK_ACQUIRE: Final = "lock.acquire"
@@ -93,6 +94,8 @@ class Scope:
         self.prefixes = {action: _shortest(prefixes) for action, prefixes in allowed.items()}
 
     def allows(self, action: str, name: str) -> bool:
+        if action == CACHE_READ and is_chunk_index(name):  # It can list the key of a session.
+            action = CACHE_WRITE
         return name.startswith(self.prefixes[action])
 
     def within(self, action: str, prefix: str = "") -> tuple[str, ...]:

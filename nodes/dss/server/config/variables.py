@@ -193,7 +193,14 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         expected="an address of this machine", example="0.0.0.0",  # noqa: S104 - documentation
         description="The address to listen on. The ports come from the node's entry in its peer "
         "list. The images set 0.0.0.0; * means all IPv4 and IPv6 addresses. A non-loopback "
-        "address requires CLUSTER_SECRET.",
+        "address requires CLUSTER_SECRET, and either AUTH_TOKENS or NO_AUTH=1.",
+    ),
+    Variable(
+        name="NO_AUTH", field="no_auth", scope="node", default="0", example="1", parse=_flag,
+        expected="0 or 1",
+        description="1 allows a non-loopback BIND_HOST without AUTH_TOKENS, as --no-auth does. "
+        "Anyone who can reach the port can then read and delete all data. Tokens that are "
+        "configured are still required.",
     ),
     Variable(
         name="TLS_CERT_FILE", field="tls_cert_file", scope="node", default="", parse=_PEM_FILE,
@@ -277,8 +284,9 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         '"name": "ops", "sha256": "<hex SHA-256 of the token>", "role": "admin"}]',
         description="The bearer tokens that may call /v1, each as its SHA-256 and a role (admin, "
         "client or viewer), and optionally a scope (allow) and an expiry time (until). If unset, "
-        "authentication is disabled. AUTH_TOKENS_FILE is checked every 2 s, so tokens can be "
-        "added and revoked without a restart.",
+        "authentication is disabled, which a non-loopback BIND_HOST allows only with NO_AUTH=1. "
+        "AUTH_TOKENS_FILE is checked every 2 s, so tokens can be added and revoked without a "
+        "restart.",
     ),
     Variable(
         name="ALLOWED_HOSTS", field="allowed_hosts", scope="cluster", default="",
@@ -407,7 +415,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         expected="1 to 128 printable ASCII characters",
         example="the output of: openssl rand -hex 16",
         description="The password of Grafana's admin user. Grafana reads it only on its first "
-        "start.",
+        "start. With AUTH_TOKENS, Prometheus requires the same login.",
     ),
 )  # fmt: skip
 

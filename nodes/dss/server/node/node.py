@@ -40,7 +40,7 @@ from dss.server.consensus.admin import RaftAdmin
 from dss.server.core.raft.follower import EntriesLost
 from dss.server.node.role import Role, RoleContext, Service, SharedProcess
 from dss.server.observe import resources
-from dss.server.observe.metrics import ProcessMonitor, Registry
+from dss.server.observe.metrics import ALL_QUEUES, ProcessMonitor, Registry
 from dss.server.observe.traffic import Traffic
 from dss.server.services import member_metrics
 from dss.server.services.admission.control import AdmissionControl
@@ -171,6 +171,7 @@ class Node:
         stack.push_async_callback(self._links.stop)
         silence_ms = max(internal_limits.PEER_SILENCE_MS, config.election_max_ms)
         self._heartbeats = Heartbeats(self._links, silence_ms, self._problems, self._disk_sample)
+        tokens = self._tokens
         context = RoleContext(
             config=config,
             shared=self._shared,
@@ -186,6 +187,7 @@ class Node:
             stop_node=self._fail,
             evict_streams=lambda reason: evict_streams(self._app, reason),
             on_installation_change=self._on_installation_change,
+            is_common_queue=lambda name: not tokens or tokens.guard.is_common_queue(name),
         )
         self.role = _build_role(context)
         self._services += [self._heartbeats, *self.role.services]
@@ -329,6 +331,7 @@ class Node:
             disk=role.disk,
             admission=self._admission,
             installation=lambda: role.installation.id,
+            scraped_queues=self.scraped_queues,
         )
         app[ADMISSION_CHECK] = role.stream_refusal
         app.on_shutdown.append(close_streams)
@@ -400,6 +403,14 @@ class Node:
     def _disk_sample(self) -> DiskSample | None:
         disk = self.role.disk
         return None if disk is None else disk.sample()
+
+    def scraped_queues(self, authorization: str | None) -> tuple[str, ...]:
+        """Return the prefixes of the queue names that `/metrics` shows to a caller."""
+        if self._tokens is None:
+            return ALL_QUEUES
+        if self.handler is None:  # The links do not exist yet.
+            return ()
+        return self._tokens.guard.scraped_queues(authorization, self._links.identity.secrets)
 
     def _reload_secret(self, text: str) -> bool:
         secret = parse_watched("CLUSTER_SECRET", self.config.cluster_secret_file, text)

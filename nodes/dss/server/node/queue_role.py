@@ -50,6 +50,8 @@ class QueueRole(RaftRole):
             log.info("this node's memory limit is %d MiB", context.memory_limit // MIB)
         serve_bootstrap_status(host, links, self._seeding)
         metrics.register(context.registry, self.queues)
+        context.registry.queue_alias = self._queue_alias
+        self.queues.admission.is_common_queue = context.is_common_queue
         wall_clock = WallClock(host, self._view.queue_node_count)
         # The queue service and the wall clock are built on the host, which in turn uses them.
         self.disk.bypass = self.queues.bypass
@@ -75,6 +77,14 @@ class QueueRole(RaftRole):
 
     async def end_waits(self) -> None:
         self.queues.polls.stop()
+
+    def _queue_alias(self, name: str) -> str | None:
+        """Return a label that is the same on every node, and reveals nothing about the name.
+
+        Its empty segment makes it an invalid name, so it never collides with a real queue.
+        """
+        entry = self._view.queues.get(name)
+        return None if entry is None else f"hidden//{entry.incarnation}"
 
     def _is_new_cluster(self) -> bool:
         return False

@@ -77,6 +77,8 @@ class RoleContext:
     """Closes the clients' WebSockets with the given reason, so that they use another node."""
     on_installation_change: Callable[[], None]
     """Closes the links and WebSockets that belong to the node's previous installation."""
+    is_common_queue: Callable[[str], bool]
+    """Returns True if every client may know a queue's name."""
 
     @property
     def data_path(self) -> Path:

@@ -15,7 +15,7 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, islice
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, cast
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.metrics_core import (
@@ -38,6 +38,10 @@ LAG_SAMPLE_INTERVAL_S: Final = 1.0
 
 SAMPLES_PER_PART: Final = 500
 """How many samples a scrape formats in one event-loop iteration."""
+
+QUEUE_LABEL: Final = "queue"
+ALL_QUEUES: Final = ("",)
+"""The prefixes of the queue names that a scrape may see, if it may see all."""
 
 _NODE_LABEL: Final = re.compile(rb'[{,]node="[^,}]')
 
@@ -100,9 +104,14 @@ class _Family:
         self.callback = callback
         self.children: dict[tuple[str, ...], Counter | Histogram] = {}
 
-    def collect(self) -> Iterator[Metric]:
-        """Yield the metric in one or more parts of at most SAMPLES_PER_PART samples."""
+    def collect(self, queue_label: Callable[[str], str | None]) -> Iterator[Metric]:
+        """Yield the metric in one or more parts of at most SAMPLES_PER_PART samples.
+
+        Args:
+            queue_label: returns the label to show for a queue, or None to omit its samples.
+        """
         if self.kind == "histogram":
+            assert QUEUE_LABEL not in self.labels, "a histogram would reveal the names of queues"
             yield self._collect_histogram()
             return
         kind = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
@@ -112,7 +121,12 @@ class _Family:
             while some := list(islice(samples, SAMPLES_PER_PART)):
                 family = kind(self.name, self.help, labels=self.labels)
                 for key, value in some:
-                    family.add_metric([str(part) for part in key], float(value))
+                    labels = [
+                        queue_label(part) if label == QUEUE_LABEL else str(part)
+                        for label, part in zip(self.labels, key, strict=False)
+                    ]
+                    if None not in labels:
+                        family.add_metric(cast("list[str]", labels), float(value))
                 yield family
 
     def _values(self) -> Iterable[Samples]:
@@ -135,9 +149,15 @@ class _Family:
 
 
 class Registry:
-    """All metrics of one node process."""
+    """All metrics of one node process.
+
+    Attributes:
+        queue_alias: returns the label that replaces a queue's name for a caller who may not know
+            it, or None to omit the queue.
+    """
 
     def __init__(self) -> None:
+        self.queue_alias: Callable[[str], str | None] = lambda name: None
         self._families: dict[str, _Family] = {}
         self._prometheus = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._prometheus)
@@ -198,19 +218,26 @@ class Registry:
 
     def render(self) -> bytes:
         """Return all metrics in Prometheus' text format 0.0.4 (CONTENT_TYPE)."""
-        return b"".join(self._render_parts())
+        return b"".join(self._render_parts(ALL_QUEUES))
 
-    async def scrape(self) -> bytes:
-        """Return the same as `render`, but yield to the event loop between parts."""
+    async def scrape(self, queues: tuple[str, ...] = ALL_QUEUES) -> bytes:
+        """Return the same as `render`, but yield to the event loop between parts.
+
+        Args:
+            queues: the prefixes of the queue names to show. Other queues get an alias.
+        """
         parts = []
-        for part in self._render_parts():
+        for part in self._render_parts(queues):
             parts.append(part)
             await asyncio.sleep(0)
         return b"".join(parts)
 
-    def _render_parts(self) -> Iterator[bytes]:
+    def _render_parts(self, queues: tuple[str, ...]) -> Iterator[bytes]:
+        def queue_label(name: str) -> str | None:
+            return name if name.startswith(queues) else self.queue_alias(name)
+
         for family in list(self._families.values()):
-            for number, metric in enumerate(family.collect()):
+            for number, metric in enumerate(family.collect(queue_label)):
                 text = _format(metric)
                 # Only the first part keeps its HELP and TYPE lines.
                 yield text.split(b"\n", 2)[2] if number else text
@@ -234,7 +261,9 @@ class Registry:
         return family
 
 
-async def scrape_nodes(registries: Mapping[str, Registry]) -> bytes:
+async def scrape_nodes(
+    registries: Mapping[str, Registry], queues: tuple[str, ...] = ALL_QUEUES
+) -> bytes:
     """Return the metrics of several nodes of one process, each with its node's id as `node`.
 
     The text format requires that all samples of a metric follow a single HELP and TYPE line.
@@ -242,7 +271,7 @@ async def scrape_nodes(registries: Mapping[str, Registry]) -> bytes:
     families: dict[bytes, list[bytes]] = {}
     for node_id, registry in registries.items():
         label = f'node="{node_id}"'.encode()
-        for part in registry._render_parts():
+        for part in registry._render_parts(queues):
             for line in part.split(b"\n")[:-1]:
                 if line.startswith(b"#"):
                     lines = families.setdefault(line.split(b" ", 3)[2], [])

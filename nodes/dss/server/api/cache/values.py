@@ -15,7 +15,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from dss.base import limits
-from dss.base.errors import Invalid
+from dss.base.errors import Forbidden, Invalid
 from dss.server.api.cache import schemas
 from dss.server.api.cache.execution import (
     TRANSIENT_ERRORS,
@@ -33,6 +33,7 @@ from dss.server.api.common.problem import ErrorReply, result_response
 from dss.server.api.common.requests import read_body
 from dss.server.api.common.routes import ANY_MEDIA_TYPE, Operation, Route
 from dss.server.config.scopes import CACHE_READ, CACHE_WRITE
+from dss.server.config.secret_keys import is_chunk_index
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import ANY_VERSION
 from dss.server.services.cache import load_leases, operations, tags
@@ -179,6 +180,8 @@ def readable_key(route: Route, request: web.Request) -> str:
     key = read_key(request)
     if "key" not in request.match_info:
         caller_of(request).authorize(route, schemas.GetArgs(key))
+    if is_chunk_index(key) and not caller_of(request).may_write_cache(key):
+        raise Forbidden("this value can list session ids, so it needs a token that may write it")
     return key
 
 

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from dss.base.errors import DssError, Invalid, NotFound
+from dss.server.config.secret_keys import without_secrets
 from dss.server.core.machine import Result
 from dss.server.observe.logs import AUDIT_LOGGER, event
 
@@ -120,8 +121,10 @@ async def write_outcome(
 
 
 def _short(value: Any) -> Any:
-    if isinstance(value, str) and len(value) > AUDIT_TEXT_CHARS_MAX:
-        return value[:AUDIT_TEXT_CHARS_MAX] + "…"
-    if isinstance(value, list) and len(value) > AUDIT_NAMES_MAX:
-        return [*value[:AUDIT_NAMES_MAX], f"… and {len(value) - AUDIT_NAMES_MAX} more"]
+    if isinstance(value, str):
+        is_long = len(value) > AUDIT_TEXT_CHARS_MAX
+        return without_secrets(value[:AUDIT_TEXT_CHARS_MAX] + "…" if is_long else value)
+    if isinstance(value, list):
+        more = len(value) - AUDIT_NAMES_MAX
+        return [*map(_short, value[:AUDIT_NAMES_MAX]), *([f"… and {more} more"] if more > 0 else [])]
     return value

@@ -2,15 +2,16 @@
 
 `authorize` makes every access decision, for HTTP requests and for the requests on a stream.
 
-`/healthz`, `/readyz`, `/metrics`, `/openapi.json` and `/docs` need no token, because probes and
-Prometheus have none and these routes expose no secrets. A node without tokens still rejects
-cross-origin writes from browsers.
+`/healthz`, `/readyz`, `/metrics`, `/openapi.json` and `/docs` need no token, because they must work
+when the tokens do not. `/metrics` names only the queues that its caller may describe. A node
+without tokens still rejects cross-origin writes from browsers.
 """
 
 from __future__ import annotations
 
+import hmac
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -20,8 +21,9 @@ from dss.base.limits import NAME_BYTES_MAX
 from dss.server.api.common import audit
 from dss.server.api.common.permissions import Requirement, Requirements
 from dss.server.common import node_problems
+from dss.server.config.metrics_token import metrics_token
 from dss.server.config.nodes import TokenSpec
-from dss.server.config.scopes import Scope
+from dss.server.config.scopes import QUEUE_DESCRIBE, Scope
 from dss.server.config.tokens import CLIENT, RANKS, VIEWER
 
 SCHEME: Final = "bearer "
@@ -110,6 +112,31 @@ class Guard:
 
     def valid_tokens(self) -> list[Token]:
         return [token for token in self._tokens.values() if not token.is_expired]
+
+    def is_common_queue(self, name: str) -> bool:
+        """Return True if every token may know the name of this queue."""
+        scopes = (token.scope for token in self._tokens.values())
+        return all(scope is None or scope.allows(QUEUE_DESCRIBE, name) for scope in scopes)
+
+    def scraped_queues(
+        self, authorization: str | None, cluster_secrets: Iterable[bytes]
+    ) -> tuple[str, ...]:
+        """Return the prefixes of the queue names that a scrape with this header may see.
+
+        A bad token sees no names, but is not refused, because the alert about a node without valid
+        tokens needs its metrics.
+        """
+        presented = (authorization or "")[len(SCHEME) :].strip().encode("utf-8", "surrogateescape")
+        for secret in filter(None, cluster_secrets):
+            if hmac.compare_digest(presented, metrics_token(secret.decode()).encode()):
+                return ("",)
+        try:
+            token = self.authenticate(authorization)
+        except Unauthenticated:
+            return ()
+        if token.is_expired:
+            return ()
+        return ("",) if token.scope is None else token.scope.prefixes[QUEUE_DESCRIBE]
 
     def authenticate(self, authorization: str | None) -> Token:
         """Return the token in an Authorization header. The caller must then call `authorize`.

@@ -15,7 +15,8 @@ from dss.server.api.common import audit
 from dss.server.api.common.audit import AuditLog
 from dss.server.api.common.auth import Token, authorize
 from dss.server.api.common.routes import Operation
-from dss.server.config.scopes import Scope
+from dss.server.config.scopes import CACHE_WRITE, Scope
+from dss.server.config.tokens import VIEWER
 from dss.server.core.machine import Result
 
 Value = TypeVar("Value")
@@ -58,6 +59,12 @@ class Caller(msgspec.Struct, frozen=True):
         """Return the prefixes of the names with `prefix` on which the caller may do `action`."""
         scope = self.scope
         return (prefix,) if scope is None else scope.within(action, prefix)
+
+    def may_write_cache(self, prefix: str) -> bool:
+        """Return True if the caller may write every cache key that starts with `prefix`."""
+        if self.token is not None and self.token.role == VIEWER:
+            return False
+        return self.scope is None or self.scope.allows(CACHE_WRITE, prefix)
 
     def is_audited(self, event: str) -> bool:
         """Count an event against the audit log's rate limit. Return True if it must be logged."""

@@ -165,6 +165,7 @@ def build_app(
     disk: DiskMonitor | None = None,
     admission: AdmissionControl | None = None,
     installation: Callable[[], str] = str,
+    scraped_queues: Callable[[str | None], tuple[str, ...]] = lambda authorization: (),
 ) -> web.Application:
     """Build a node's HTTP application.
 
@@ -179,6 +180,7 @@ def build_app(
         disk: refuses client requests while the disk is stalled. None on a cache node.
         admission: decides when the requests of clients start.
         installation: returns the node's installation id, or "" while it has none.
+        scraped_queues: returns the prefixes of the queue names that `/metrics` shows to a caller.
     """
     shutdown = shutdown or ShutdownFlag()
     traffic = traffic or Traffic(registry)
@@ -222,7 +224,8 @@ def build_app(
     page = _built_once(lambda: _openapi().docs_page(node_routes, tokens=tokens))
 
     async def metrics(request: web.Request) -> web.Response:
-        return web.Response(body=await registry.scrape(), headers={"Content-Type": METRICS_TYPE})
+        body = await registry.scrape(scraped_queues(request.headers.get(AUTHORIZATION)))
+        return web.Response(body=body, headers={"Content-Type": METRICS_TYPE})
 
     async def openapi_json(request: web.Request) -> web.Response:
         document = documents.get(request.query.get("operation_ids", "names"))

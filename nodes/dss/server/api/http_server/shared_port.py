@@ -49,6 +49,8 @@ class Member(Protocol):
 
     def installation_id(self) -> str: ...
 
+    def scraped_queues(self, authorization: str | None) -> tuple[str, ...]: ...
+
 
 class SharedPort:
     """Listens on one port, and passes each request to a node's handler."""
@@ -131,7 +133,7 @@ class SharedPort:
             if path == "/readyz" and (reason := self.readiness()):
                 return _refuse(reason)
             if path == "/metrics":
-                return self._metrics()
+                return self._metrics(request)
         if path.startswith("/v1/"):
             resource = path[4:].partition("/")[0].partition(":")[0]
             owner = self._by_resource.get(resource)
@@ -149,9 +151,10 @@ class SharedPort:
             return _with_client_urls(request, member.handler)
         return member.handler(request)
 
-    async def _metrics(self) -> web.Response:
+    async def _metrics(self, request: web.BaseRequest) -> web.Response:
         registries = {member.config.node_id: member.registry for member in self._members}
-        body = await scrape_nodes(registries)
+        queues = self._by_resource["queues"].scraped_queues(request.headers.get(hdrs.AUTHORIZATION))
+        body = await scrape_nodes(registries, queues)
         return web.Response(body=body, headers={"Content-Type": METRICS_TYPE, "Server": "dss"})
 
 

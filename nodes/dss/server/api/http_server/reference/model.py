@@ -42,8 +42,8 @@ If the cluster uses tokens, send `Authorization: Bearer <token>` with every requ
 Errors are `application/problem+json`: programs should read `code`, and people `detail`.
 
 Every node also serves `/metrics` (Prometheus), `/openapi.json` and `/docs`, none of which \
-needs a token. They describe the routes of all roles, and an operation's `x-roles` lists the roles \
-that serve it."""
+needs a token. `/metrics` names only the queues that the caller may describe. The documents \
+describe the routes of all roles, and an operation's `x-roles` lists the roles that serve it."""
 
 ADMIN_NOTE: Final = "If the cluster uses tokens, this operation needs an admin token."
 

@@ -59,6 +59,8 @@ class Admission:
     Attributes:
         refused: how many sends this node has refused as a leader, by resource.
         left_behind: the peers whose disks are full, or that cannot catch up.
+        is_common_queue: returns True if every client may know a queue's name. A refusal names no
+            other queue, because the leader does not know the scope of the producer's token.
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class Admission:
         self._partitions = partitions
         self.refused: Counter[str] = Counter(dict.fromkeys(_REMEDIES, 0))
         self.left_behind: set[str] = set()
+        self.is_common_queue: Callable[[str], bool] = lambda name: True
         self._logged_s = -LOG_EVERY_S
         self._measured: dict[str, dict[str, int]] = {}
         self._measured_with: Report | None = None
@@ -184,19 +187,25 @@ class Admission:
         message = (
             f"{report.node_id} has too little {resource} left for queue {queue!r}: "
             f"{usage.used // MIB} of the {usage.capacity // MIB} MiB for messages are in use. "
-            + self._remedy(largest, resource)
         )
+        remedy = self._remedy(largest, resource)
         self.refused[resource] += 1
         if time.monotonic() - self._logged_s >= LOG_EVERY_S:
             self._logged_s = time.monotonic()
-            log.warning("refusing sends: %s", message)
+            log.warning("refusing sends: %s%s", message, remedy)
+        is_named = largest == queue or self.is_common_queue(largest)
+        if not is_named:
+            remedy = (
+                "Another queue is the largest. An administrator finds it with `dss queue list`, "
+                f"and can drain it, or {_REMEDIES[resource]}"
+            )
         return 429, {
             "code": "queue_full",
-            "message": message,
+            "message": message + remedy,
             "retry_after_ms": 1_000,
             "resource": resource,
             "node": report.node_id,
-            "largest_queue": largest,
+            **({"largest_queue": largest} if is_named else {}),
         }
 
     def _remedy(self, largest: str, resource: str) -> str:
