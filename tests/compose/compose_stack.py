@@ -17,6 +17,7 @@ from dss.server.config.envfile import read_env_file
 
 ROOT = Path(__file__).parents[2]
 COMPOSE_FILE = ROOT / "docker/docker-compose.yml"
+SETUP = "prometheus-setup"
 BUILD_S = 900.0
 """A first build on a slow network fetches every dependency."""
 HEALTHY_S = 180.0
@@ -36,8 +37,9 @@ def run_command(
 
 
 def services() -> dict[str, dict[str, Any]]:
-    """The compose file's services, as written."""
+    """The compose file's long-running services, as written."""
     found: dict[str, dict[str, Any]] = yaml.safe_load(COMPOSE_FILE.read_text())["services"]
+    del found[SETUP]
     return found
 
 
@@ -145,7 +147,9 @@ class Stack:
         """Return each service's state, such as `running (healthy)`."""
         result = self.run_checked("ps", "-a", "--format", "json")
         rows = [json.loads(line) for line in result.splitlines() if line.startswith("{")]
-        return {row["Service"]: f"{row['State']} ({row['Health']})" for row in rows}
+        states = {row["Service"]: f"{row['State']} ({row['Health']})" for row in rows}
+        states.pop(SETUP, None)
+        return states
 
     def up(self) -> None:
         began = time.monotonic()

@@ -22,6 +22,7 @@ from compose_stack import (
     BUILD_S,
     COMPOSE_FILE,
     ROOT,
+    SETUP,
     Stack,
     docker_problem,
     image_available,
@@ -33,6 +34,7 @@ from compose_stack import (
 from grafana_schema import check_grafana_files
 
 from helpers.clients.console_check import check_console
+from helpers.inputs.token_specs import secret_of, token_entry
 from helpers.processes.dss_up import dss
 from helpers.waiting import wait_until
 from tools.cluster.http import http
@@ -92,7 +94,7 @@ def stack(built: Stack) -> Iterator[Stack]:
 
 @pytest.mark.smoke
 def test_compose_file__accepted_and_has_eleven_services(built: Stack) -> None:
-    assert sorted(built.run_checked("config", "--services").split()) == sorted(services())
+    assert sorted(built.run_checked("config", "--services").split()) == sorted([*services(), SETUP])
     assert len(services()) == 11
 
 
@@ -208,6 +210,28 @@ def test_tls_override__every_service_is_healthy_and_plaintext_is_refused(
         wait_until("all are scraped", lambda: len(http("GET", query).json["data"]["result"]) == 8)
     finally:
         secure.compose("down", "-v", "--remove-orphans")
+
+
+def test_tokens__prometheus_names_the_queues_only_to_its_login(
+    built: Stack, tmp_path: Path
+) -> None:
+    guarded = Stack("dss-e2e-tokens", tmp_path / ".env", built.excluded)
+    tokens = json.dumps([token_entry("app")])
+    guarded.write_env(AUTH_TOKENS=tokens, GRAFANA_ADMIN_USER="o'b", GRAFANA_ADMIN_PASSWORD="a$$b")
+    query = f"{PROMETHEUS}/api/v1/query?query=dss_queue_messages"
+    try:
+        guarded.up()
+        assert http("PUT", f"{QUEUE[0]}/v1/queues/payroll", {}).status == 401
+        made = http("PUT", f"{QUEUE[0]}/v1/queues/payroll", {}, token=secret_of("app"))
+        assert made.status == 201
+        wait_until(
+            "Prometheus names the queue",
+            lambda: b"payroll" in http("GET", query, login=("o'b", "a$b")).body,
+        )
+        assert http("GET", query).status == 401
+        assert b"payroll" not in http("GET", f"{QUEUE[0]}/metrics").body
+    finally:
+        guarded.compose("down", "-v", "--remove-orphans")
 
 
 @pytest.mark.smoke

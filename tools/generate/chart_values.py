@@ -166,7 +166,8 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
             path="monitoring.tokenSecret", default="", schema={"type": "string"},
             description="A Secret in the release's namespace, with a bearer token under the key "
             "`token`. The metrics name the queues of the clusters that accept it. Anyone who can "
-            "create a Service in a watched namespace can obtain it, so allow only `queue.describe`.",
+            "create a Service in a watched namespace can obtain it, so allow only "
+            "`queue.describe`.",
         ),
         Value(
             path="monitoring.prometheusRule", default=False, schema=_BOOLEAN,

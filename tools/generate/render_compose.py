@@ -142,7 +142,7 @@ _SUPPORT: Final = """\
   # Writes Prometheus's credentials and exits, so that Prometheus never holds the cluster secret.
   prometheus-setup:
     <<: *hardened
-    extends: {redis_guard}
+    extends: {setup_guard}
     # This image has Perl, which computes the bcrypt hash.
     image: {redis}
     user: "65534:65534"
@@ -354,6 +354,7 @@ def render_compose(cluster: DSSCluster) -> str:
     nodes = "\n".join(_member(member, first=member is members[0]) for member in members)
     support = _SUPPORT.format(
         redis_guard=_guard("REDIS_PASSWORD"),
+        setup_guard=_guard("REDIS_PASSWORD", "CLUSTER_SECRET"),
         redis=cluster.redis.image,
         maxmemory=_setting("REDIS_MAXMEMORY_MIB"),
         policy=_setting("REDIS_MAXMEMORY_POLICY"),

@@ -2,31 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from dss.deploy.kube.monitoring import TOKEN_VOLUME
 from dss_operator.plan.last_applied import last_applied_of
-from dss_operator.state import Observed, Resource
-
-HIDDEN_NAMES_LEVEL: Final = 8
-"""The feature level of the first release whose metrics name queues only to a token."""
+from dss_operator.state import RESTARTED_AT, Observed, Resource
 
 
 def prometheus_predates_token(resource: Resource, observed: Observed, image: str) -> bool:
-    """Return True if Prometheus lacks the token, and the queue nodes do not require it yet.
+    """Return True if Prometheus lacks the token, and must not be restarted to get it.
 
-    Adding the token restarts Prometheus, which an operator upgrade must not do. It is added when an
-    upgrade to `image` begins, long before the queue nodes restart. The nodes' feature levels reveal
-    an upgrade that has kept the image's name.
+    An operator upgrade must restart no pod. The token is therefore added when the user requests a
+    restart, or an upgrade to `image`. Prometheus then has it before the queue nodes require it,
+    because the lock nodes are upgraded first.
     """
     live = observed.owned.get(("StatefulSet", f"{resource.name}-prometheus"))
-    if live is None:
-        return False
-    if any(each["name"] == TOKEN_VOLUME for each in live["spec"]["template"]["spec"]["volumes"]):
-        return False
     applied = last_applied_of(observed, f"{resource.name}-queue")
-    if applied is None or applied.images.get("queue") != image:
+    if live is None or applied is None:
         return False
-    members = resource.status.get("queue", {}).get("members", ())
-    levels = [each.get("featureLevel", 0) for each in (resource.status, *members)]
-    return bool(max(levels) < HIDDEN_NAMES_LEVEL)
+    template = live["spec"]["template"]
+    has_token = any(volume["name"] == TOKEN_VOLUME for volume in template["spec"]["volumes"])
+    restarted_at = (template["metadata"].get("annotations") or {}).get(RESTARTED_AT, "")
+    is_restarting = restarted_at != resource.annotations.get(RESTARTED_AT, "")
+    is_upgrading = applied.images.get("queue") != image
+    return not (has_token or is_restarting or is_upgrading)

@@ -13,7 +13,7 @@ class OverIPv6(NodeProcesses):
     def env_of(self, name):
         env = super().env_of(name)
         lists = {each: env[each].replace("127.0.0.1", "::1") for each in PEER_LISTS}
-        return env | lists | {"BIND_HOST": "*", "PARTITIONS": "1"}
+        return env | lists | {"BIND_HOST": "*", "NO_AUTH": "1", "PARTITIONS": "1"}
 
 
 @pytest.mark.slow

@@ -14,15 +14,18 @@ from helpers.inputs.token_specs import bearer_of, secret_of, token_entry
 from helpers.processes.dss_serve import Serve
 from helpers.processes.dss_up import request
 
-AUTH, SCALED = yaml.safe_load_all((Path(__file__).parents[3] / "examples/keda.yaml").read_text())
-[TRIGGER], [SECRET] = SCALED["spec"]["triggers"], AUTH["spec"]["secretTargetRef"]
+EXAMPLE = Path(__file__).parents[3] / "examples/keda.yaml"
+USER, AUTH, SCALED = yaml.safe_load_all(EXAMPLE.read_text())
+[TRIGGER], [SECRET, CA] = SCALED["spec"]["triggers"], AUTH["spec"]["secretTargetRef"]
 URL = urlsplit(TRIGGER["metadata"]["url"])
 
 
 def test_example__names_the_operators_service_and_secret():
     ref = ClusterRef(name="demo", namespace="default", uid="uid")
     assert URL.netloc == f"{resource_name(ref, 'queue')}.default.svc:{HTTP_PORT}"
-    assert SECRET["name"] == resource_name(ref, "tokens")
+    assert USER["spec"]["cluster"] == ref.name
+    assert SECRET["name"] == CA["name"] == USER["metadata"]["name"]
+    assert (SECRET["key"], CA["key"]) == ("DSS_TOKEN", "DSS_CA_PEM")
     assert TRIGGER["authenticationRef"]["name"] == AUTH["metadata"]["name"]
     assert (TRIGGER["metadata"]["authMode"], SECRET["parameter"]) == ("bearer", "token")
 
@@ -30,8 +33,8 @@ def test_example__names_the_operators_service_and_secret():
 @pytest.fixture
 def server(tmp_path):
     made, tokens = Serve(tmp_path), tmp_path / "tokens.json"
-    narrow = token_entry("narrow", "tasks", actions=["queue.describe"])
-    entries = [token_entry("app"), token_entry("keda", role=SECRET["key"]), narrow]
+    keda = token_entry("keda", role=USER["spec"]["role"], allow=USER["spec"]["allow"])
+    entries = [token_entry("app"), keda]
     tokens.write_text(json.dumps(entries))
     try:
         made.start(AUTH_TOKENS_FILE=str(tokens))
@@ -43,8 +46,8 @@ def server(tmp_path):
 @pytest.mark.slow
 @pytest.mark.smoke
 def test_examples_request__counts_the_work_that_pods_have_or_could_take(server):
-    def value(token="keda"):
-        headers = bearer_of(token) | {"Host": URL.netloc}
+    def value():
+        headers = bearer_of("keda") | {"Host": URL.netloc}
         reply = request("GET", server.url + URL.path, headers=headers)
         assert reply.status == 200
         return reply.body[TRIGGER["metadata"]["valueLocation"]]
@@ -57,7 +60,9 @@ def test_examples_request__counts_the_work_that_pods_have_or_could_take(server):
         queue.send_many(list(range(100)))
         queue.send("later", delay=600)
         assert len(queue.receive(max=16)) == 16
-        assert value() == value("narrow") == 100
+        assert value() == 100
+        messages = f"{server.url}/v1/queues/tasks/messages"
+        assert request("GET", messages, headers=bearer_of("keda")).status == 403
         queue.create(rate={"count": 1, "per_ms": 3_600_000})
         assert value() == 17
         # One full pod is enough to exceed the autoscaler's tolerance of 10%.

@@ -32,6 +32,7 @@ pytestmark = pytest.mark.xdist_group("generated")  # only one worker then genera
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = DSSCluster()
+SETUP = "prometheus-setup"
 
 
 @cache
@@ -109,8 +110,14 @@ def test_configuration_page__names_every_variable_with_its_range() -> None:
         assert variable.expected in page
 
 
-def test_compose__exactly_the_eleven_services() -> None:
-    assert tuple(compose()["services"]) == CLUSTER.names()
+def test_compose__exactly_the_eleven_services_and_the_setup_job() -> None:
+    services = compose()["services"]
+    del services[SETUP]
+    assert tuple(services) == CLUSTER.names()
+
+
+def test_compose_prometheus__does_not_get_the_cluster_secret() -> None:
+    assert "CLUSTER_SECRET" not in str(compose()["services"]["prometheus"])
 
 
 def test_compose_nodes__load_as_the_nodes_they_are() -> None:
@@ -131,7 +138,7 @@ def test_compose_and_local__same_ids_roles_and_settings(cluster: DSSCluster) -> 
     lists = {"RAFT_PEERS", "QUEUE_NODES", "CACHE_PEERS"}
     from_env_file_only = {
         "AUTH_TOKENS", "ALLOWED_HOSTS", "SNAPSHOT_EVERY_ENTRIES", "FEATURE_LEVEL_MAX",
-        "LOG_LEVEL", "LOG_FORMAT", "QUEUE_MEMORY_MIB",
+        "LOG_LEVEL", "LOG_FORMAT", "QUEUE_MEMORY_MIB", "NO_AUTH",
     }  # fmt: skip
     for name, process in processes.items():
         container = containers[name]
@@ -149,14 +156,16 @@ def test_compose_services__hardened_bounded_and_checked() -> None:
         assert service["cap_drop"] == ["ALL"], name
         assert service["security_opt"] == ["no-new-privileges:true"], name
         assert not service["user"].startswith("0"), name
-        assert service["restart"] == "unless-stopped", name
         assert service["tmpfs"][0].startswith("/tmp:"), name
         assert {"mem_limit", "pids_limit", "cpus"} <= set(service), name
         assert service["logging"]["options"] == {"max-size": "10m", "max-file": "3"}, name
-        assert service["healthcheck"]["test"][0].startswith("CMD"), name
         assert re.fullmatch(r"[\w./-]+:[\w.-]*\d[\w.-]*", service["image"]), name
         for port in service.get("ports", []):
             assert port.startswith("127.0.0.1:"), name
+        if name == SETUP:
+            continue
+        assert service["restart"] == "unless-stopped", name
+        assert service["healthcheck"]["test"][0].startswith("CMD"), name
         own = [v for v in service["volumes"] if v.startswith(f"{name}-data:")]
         assert len(own) == 1, name
 
@@ -165,7 +174,8 @@ def test_compose_start_order__never_raft_on_raft_always_healthy() -> None:
     services = compose()["services"]
     for name, service in services.items():
         for needed, how in service.get("depends_on", {}).items():
-            assert how == {"condition": "service_healthy"}
+            state = "completed_successfully" if needed == SETUP else "healthy"
+            assert how == {"condition": f"service_{state}"}
             assert needed not in [member.id for member in CLUSTER.members()], name
     assert "ports" not in services["redis"]
     assert services["redis"]["networks"] == ["internal"]
@@ -243,8 +253,9 @@ def test_alerts__query_only_metrics_that_exist() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 def test_prometheus_files__promtool_accepts_them(tmp_path: Path) -> None:
     for name in ("prometheus.yml", "rules.yml"):
-        text = committed(f"docker/prometheus/{name}").replace("/etc/prometheus/", f"{tmp_path}/")
-        (tmp_path / name).write_text(text)
+        text = committed(f"docker/prometheus/{name}")
+        (tmp_path / name).write_text(re.sub(" (/etc)?/prometheus/", f" {tmp_path}/", text))
+    (tmp_path / "metrics-token").touch()
     command = ["promtool", "check", "config", str(tmp_path / "prometheus.yml")]
     result = subprocess.run(command, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr

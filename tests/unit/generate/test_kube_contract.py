@@ -25,11 +25,12 @@ OBJECTS = {
 }
 WITH_DEFAULTS = re.sub(r"\$\{REDIS_\w+:-(\w+)\}", r"\1", render_compose(KUBE_DEFAULTS))
 SERVICES: dict[str, Any] = yaml.safe_load(WITH_DEFAULTS)["services"]
+del SERVICES["prometheus-setup"]  # The operator does its work.
 NAMES = list(SERVICES)
 
 NOT_IN_PODS = {"SNAPSHOT_EVERY_ENTRIES", "FEATURE_LEVEL_MAX", "LOG_LEVEL", "QUEUE_MEMORY_MIB"}
 """Variables that Compose passes on from `.env`, while pods use the node's defaults."""
-KUBE_ONLY = {"ALLOW_TEST_MODE", "TEST_MODE", "AUTH_TOKENS", "ALLOWED_HOSTS"}
+KUBE_ONLY = {"ALLOW_TEST_MODE", "TEST_MODE", "AUTH_TOKENS", "ALLOWED_HOSTS", "NO_AUTH"}
 ONLY_WITH_TLS = {"TLS", "TLS_CERT_FILE", "TLS_KEY_FILE", "TLS_CA_FILE"}
 
 
@@ -152,7 +153,7 @@ def test_probes__match_the_compose_healthchecks(service: str) -> None:
     else:
         path = ready["httpGet"]["path"]
         port = container(service)["ports"][0]["containerPort"]
-        assert test.endswith(f"http://127.0.0.1:{port}{path}")
+        assert f"http://127.0.0.1:{port}{path}" in test.split()
 
 
 @pytest.mark.parametrize("service", NAMES)
@@ -172,9 +173,11 @@ def test_redis__the_same_settings() -> None:
 
 
 def test_prometheus_and_grafana__the_same_arguments_and_settings() -> None:
-    assert container("prometheus")["args"] == SERVICES["prometheus"]["command"]
+    # Only Compose gives Prometheus a login. A NetworkPolicy protects the pod.
+    command = [each for each in SERVICES["prometheus"]["command"] if "web.config" not in each]
+    assert container("prometheus")["args"] == command
     in_pod = {each["name"]: each["value"] for each in container("grafana")["env"]}
-    in_compose = SERVICES["grafana"]["environment"]
+    in_compose = {k: v for k, v in SERVICES["grafana"]["environment"].items() if k[:3] == "GF_"}
     secret = {"GF_SECURITY_ADMIN_USER", "GF_SECURITY_ADMIN_PASSWORD"}
     assert {name.removesuffix("__FILE") for name in in_pod} == set(in_compose)
     assert all(in_pod[name] == in_compose[name] for name in set(in_compose) - secret)

@@ -437,7 +437,8 @@ def test_foreign_tokens_secret__the_hashes_are_written_once_and_match_later() ->
         hashes = lab.api.get("secrets", "demo-auth")["data"]
         lab.api.remove("secrets", "demo-tokens")
         await lab.settle()
-        assert set(lab.api.get("secrets", "demo-tokens")["data"]) == {"admin", "client", "operator"}
+        keys = set(lab.api.get("secrets", "demo-tokens")["data"])
+        assert keys == {"admin", "client", "operator", "metrics"}
         assert lab.api.get("secrets", "demo-auth")["data"] == hashes
         assert lab.condition("Ready") == ("True", "Serving")
 

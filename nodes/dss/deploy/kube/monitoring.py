@@ -52,7 +52,7 @@ OPERATOR_METRICS: Final = "dss-operator-metrics"
 """The name of the operator's metrics Service in manifests/operator.yaml."""
 OPERATOR_METRICS_PORT: Final = 8_080
 GRAFANA_SECRET_PATH: Final = "/etc/dss/grafana"  # noqa: S105 - a path
-TOKEN_VOLUME: Final = "metrics-token"  # noqa: S105 - a name
+TOKEN_VOLUME: Final = "dss-metrics-token"  # noqa: S105 - a name
 _TOKEN_PATH: Final = f"/etc/dss/{TOKEN_VOLUME}"
 
 

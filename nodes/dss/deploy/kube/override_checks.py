@@ -48,7 +48,8 @@ _OWN_CONTAINERS: Final = frozenset({*_PORTS, "restore", "trial"})
 _OWN_VOLUMES: Final = frozenset(
     {
         "admin", "auth", "backup", "cluster-secret", "config", "dashboards", "data", "datasources",
-        "memory", "memory-ca", "password", "peers", "providers", "restore", "s3-ca", "tls", "tmp",
+        "dss-metrics-token", "memory", "memory-ca", "password", "peers", "providers", "restore",
+        "s3-ca", "tls", "tmp",
     }
 )  # fmt: skip
 _OWN_DIRECTORIES: Final = (
@@ -60,6 +61,7 @@ _OWN_DIRECTORIES: Final = (
 _TUNABLE_VARIABLES: Final = (
     "LOG_LEVEL",
     "LOG_FORMAT",
+    "NO_AUTH",  # An earlier operator does not set it, so newer nodes need it from an override.
     "QUEUE_MEMORY_MIB",
     "SNAPSHOT_EVERY_ENTRIES",
 )

@@ -24,7 +24,8 @@ def prometheus_of(*alertmanagers):
     return objects["ConfigMap", "demo-prometheus"]["data"], {
         f"{paths[volume['name']]}/{item['path']}": (volume["secret"]["secretName"], item["key"])
         for volume in pod["volumes"]
-        for item in volume.get("secret", {}).get("items", ())
+        if volume["name"].startswith("alertmanager")
+        for item in volume["secret"]["items"]
     }
 
 

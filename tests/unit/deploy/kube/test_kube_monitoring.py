@@ -97,7 +97,8 @@ def test_service_monitor__scrapes_each_node_once_with_the_bundled_prometheus_lab
 def test_chart_service_monitor__labels_nodes_like_the_per_cluster_one() -> None:
     *_, objects = cluster_and_objects("demo")
     (monitor,) = [each for each in objects if each["kind"] == "ServiceMonitor"]
-    assert monitor["spec"]["endpoints"] == [nodes_endpoint()]
+    token = {"authorization": {"credentials": {"name": "demo-tokens", "key": "metrics"}}}
+    assert monitor["spec"]["endpoints"] == [nodes_endpoint() | token]
 
 
 def test_operator_series__keep_their_cluster_label_and_have_no_node_label() -> None:

@@ -445,7 +445,7 @@ def test_prometheus__keeps_only_this_clusters_operator_series() -> None:
 
 def test_prometheus__restarts_for_new_files_and_only_then() -> None:
     before = rendered()["StatefulSet", "demo-prometheus"]
-    assert before == rendered({"auth": {"enabled": False}})["StatefulSet", "demo-prometheus"]
+    assert before == rendered({"auth": {"overlapSeconds": 5}})["StatefulSet", "demo-prometheus"]
     after = rendered({"lock": {"replicas": 5}})["StatefulSet", "demo-prometheus"]
     checksums = [
         obj["spec"]["template"]["metadata"]["annotations"]["dss.io/config-checksum"]

@@ -44,7 +44,7 @@ def test_first_time__all_generated_and_all_different() -> None:
         for key, value in values.items()
         if name != "demo-auth" and key not in ("url", "admin-user")
     ]
-    assert len(made) == len(set(made)) == 6
+    assert len(made) == len(set(made)) == 7
     assert found["demo-grafana"]["admin-user"] == "admin"
 
 

@@ -12,6 +12,7 @@ from dss.base.levels import FEATURE_LEVEL
 from dss.server.config.config import check, load_node_config, report
 from dss.server.config.variables import VARIABLES
 from helpers.inputs.config_examples import RAFT_EXAMPLE, good, peers
+from helpers.inputs.token_specs import token_entry
 
 PEERS_SHAPE = "a JSON array of 1 to 9 {id, host, port, peer_port}"
 ONE = '{"id": "lock-1", "host": "h1", "port": 8000, "peer_port": 9000}'
@@ -207,7 +208,9 @@ BAD_VALUES = [
      "Example: DATA_DIR=/data"),
     ({"BIND_HOST": "a b"}, 'BIND_HOST: expected an address or a host name, found "a b". '
      "Example: BIND_HOST=0.0.0.0"),
-    ({"BIND_HOST": "0.0.0.0", "CLUSTER_SECRET": None}, "CLUSTER_SECRET is not set, but BIND_HOST "
+    ({"NO_AUTH": "yes"}, 'NO_AUTH: expected 0 or 1, found "yes". Example: NO_AUTH=1'),
+    ({"BIND_HOST": "0.0.0.0", "CLUSTER_SECRET": None, "NO_AUTH": "1"},
+     "CLUSTER_SECRET is not set, but BIND_HOST "
      "is 0.0.0.0, which other machines may reach: expected 16 to 256 printable ASCII characters "
      "without spaces. Example: CLUSTER_SECRET=the output of: openssl rand -hex 32"),
     ({"CLUSTER_SECRET": "hunter2"}, "CLUSTER_SECRET: expected 16 to 256 printable ASCII characters "
@@ -378,9 +381,28 @@ def test_loopback_without_a_secret__accepted(host: str) -> None:
 
 @pytest.mark.parametrize("host", ["10.0.0.1", "::", "127.example.org"])
 def test_reachable_address_without_a_secret__refused(host: str) -> None:
-    assert [p.variable for p in check(good(BIND_HOST=host, CLUSTER_SECRET=None))] == [
-        "CLUSTER_SECRET"
-    ]
+    problems = check(good(BIND_HOST=host, CLUSTER_SECRET=None, NO_AUTH="1"))
+    assert [problem.variable for problem in problems] == ["CLUSTER_SECRET"]
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "*", "::", "10.0.0.1", "dss.example.org"])
+def test_reachable_address__needs_tokens_or_the_opt_out(host: str) -> None:
+    for unset in ({}, {"AUTH_TOKENS": " "}, {"AUTH_TOKENS_FILE": ""}, {"NO_AUTH": "0"}):
+        [problem] = check(good(BIND_HOST=host, **unset))
+        assert "NO_AUTH=1 or add --no-auth" in str(problem)
+    assert check(good(BIND_HOST=host, NO_AUTH="1")) == []
+    assert check(good(BIND_HOST=host, AUTH_TOKENS=json.dumps([token_entry("app")]))) == []
+
+
+@pytest.mark.parametrize("content", [None, "", "[]"])
+def test_opt_out__does_not_excuse_a_missing_or_empty_token_file(
+    tmp_path: Path, content: str | None
+) -> None:
+    file = tmp_path / "tokens.json"
+    if content is not None:
+        file.write_text(content)
+    problems = check(good(BIND_HOST="0.0.0.0", NO_AUTH="1", AUTH_TOKENS_FILE=str(file)))
+    assert [problem.variable for problem in problems] == ["AUTH_TOKENS"]
 
 
 def test_secrets__never_printed() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import DISK_RESERVE_BYTES, MIB
+from dss.server.api.common.auth import Guard
 from dss.server.core.queues import sizes
 from dss.server.core.queues.commands import (
     Message,
@@ -24,6 +25,7 @@ from dss.server.services.queues.admin.restore import RestoreRequest, SavedMessag
 from dss.server.services.queues.capacity import REPORT_EVERY_S
 from dss.server.services.queues.send.admission import OMITTED_REASON
 from helpers.in_process.queue_services import World
+from helpers.inputs.token_specs import token_spec
 from helpers.waiting import run
 
 LARGE = Message(bytes(MIB))
@@ -88,6 +90,20 @@ def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_r
             assert (await send(service, "jobs", LARGE)).status == 429
 
     run_with_limit(scenario, level=level)
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_full_memory__the_refusal_names_no_queue_that_some_token_may_not_know():
+    async def scenario(world, services):
+        await fill(services[0])
+        for service in services:
+            service.admission.is_common_queue = Guard([token_spec("a", "other")]).is_common_queue
+        _, refusal = await fill(services[0], "other")
+        assert "jobs" not in str(refusal)
+        assert (await send(services[0], "jobs", LARGE)).body["largest_queue"] == "jobs"
+
+    run_with_limit(scenario, level=3)
 
 
 @pytest.mark.slow
