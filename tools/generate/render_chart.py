@@ -236,7 +236,7 @@ namespaceSelector:
 """
 
 
-_TOKEN: Final = """\
+_AUTHORIZATION: Final = """\
 authorization:
   credentials:
     name: {{ .Values.monitoring.tokenSecret | quote }}
@@ -256,7 +256,7 @@ def _monitoring() -> str:
         _monitoring_object("ServiceMonitor", "dss-nodes", spec=nodes),
         _monitoring_object("ServiceMonitor", "dss-operator", spec=operator),
         namespaces=_NAMESPACES,
-        token=when(".Values.monitoring.tokenSecret", _TOKEN),
+        token=when(".Values.monitoring.tokenSecret", _AUTHORIZATION),
     )
     rules = template(
         _monitoring_object("PrometheusRule", "dss", spec="$rules"),

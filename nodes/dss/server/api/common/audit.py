@@ -125,6 +125,7 @@ def _short(value: Any) -> Any:
         is_long = len(value) > AUDIT_TEXT_CHARS_MAX
         return without_secrets(value[:AUDIT_TEXT_CHARS_MAX] + "…" if is_long else value)
     if isinstance(value, list):
-        more = len(value) - AUDIT_NAMES_MAX
-        return [*map(_short, value[:AUDIT_NAMES_MAX]), *([f"… and {more} more"] if more > 0 else [])]
+        shown = [_short(item) for item in value[:AUDIT_NAMES_MAX]]
+        omitted = len(value) - len(shown)
+        return [*shown, f"… and {omitted} more"] if omitted else shown
     return value
