@@ -108,6 +108,7 @@ services:
   prometheus:
     command:
       - --config.file=/etc/prometheus/prometheus-tls.yml
+      - --web.config.file=/prometheus/web.yml
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB

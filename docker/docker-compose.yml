@@ -37,6 +37,8 @@ x-node: &node
 x-node-environment: &node-environment
   DATA_DIR: /data
   BIND_HOST: 0.0.0.0
+  # The ports are published on 127.0.0.1 only. Set AUTH_TOKENS before you publish them elsewhere.
+  NO_AUTH: "1"
   RAFT_PEERS: ${RAFT_PEERS-}
   QUEUE_NODES: ${QUEUE_NODES-}
   CACHE_PEERS: ${CACHE_PEERS-}
@@ -174,6 +176,41 @@ services:
       retries: 6
       start_period: 600s
 
+  # Writes Prometheus's credentials and exits, so that Prometheus never holds the cluster secret.
+  prometheus-setup:
+    <<: *hardened
+    extends: {file: settings-guard.yml, service: "settings${REDIS_PASSWORD:+${CLUSTER_SECRET:+-present}}"}
+    # This image has Perl, which computes the bcrypt hash.
+    image: redis:7.2.15-bookworm
+    user: "65534:65534"
+    # Prometheus knows the names of the queues, so it needs a login if the nodes have tokens.
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        umask 077
+        printf '%s/dss-metrics-token' "$$CLUSTER_SECRET" | sha256sum | cut -c 1-64 \
+          > /prometheus/metrics-token
+        perl > /prometheus/web.new <<'END'
+        exit unless $$ENV{HAS_TOKENS};
+        my $$salt = join "", map { ("a" .. "z")[rand 26] } 1 .. 21;
+        my $$hash = crypt $$ENV{PROMETHEUS_PASSWORD}, "\$$2b\$$10\$$" . $$salt . "e";
+        die "bcrypt is not available" unless $$hash =~ /^.2b/;
+        print "basic_auth_users:\n  '", $$ENV{PROMETHEUS_USER} =~ s/'/''/gr, "': $$hash\n";
+        END
+        mv /prometheus/web.new /prometheus/web.yml
+    environment:
+      CLUSTER_SECRET: "${CLUSTER_SECRET-}"
+      HAS_TOKENS: "${AUTH_TOKENS:+1}"
+      PROMETHEUS_USER: ${GRAFANA_ADMIN_USER:-admin}
+      PROMETHEUS_PASSWORD: ${GRAFANA_ADMIN_PASSWORD:-admin}
+    tmpfs: ["/tmp:size=1m,mode=1777", "/data:size=1m"]
+    network_mode: none
+    volumes: ["prometheus-data:/prometheus"]
+    mem_limit: 64m
+    cpus: 1.0
+    pids_limit: 16
+
   prometheus:
     <<: *hardened
     # Prometheus needs no secret. This only keeps a failing `up` from pulling its image.
@@ -193,6 +230,7 @@ services:
       PROMETHEUS_ALERTMANAGERS: "${PROMETHEUS_ALERTMANAGERS-}"
     command:
       - --config.file=/etc/prometheus/prometheus.yml
+      - --web.config.file=/prometheus/web.yml
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=7d
       - --storage.tsdb.retention.size=1GB
@@ -202,12 +240,19 @@ services:
     volumes:
       - ./prometheus:/etc/prometheus:ro
       - prometheus-data:/prometheus
+    depends_on:
+      prometheus-setup: {condition: service_completed_successfully}
     restart: unless-stopped
     mem_limit: 512m
     cpus: 1.0
     pids_limit: 128
     healthcheck:
-      test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:9090/-/ready"]
+      # A login also applies to this path.
+      test:
+        - CMD-SHELL
+        - >-
+          wget -S -O /dev/null http://127.0.0.1:9090/-/ready 2>&1 |
+          grep -qE 'HTTP/1.. (200|401)'
       interval: 5s
       timeout: 30s
       retries: 6
@@ -221,6 +266,8 @@ services:
     environment:
       GF_SECURITY_ADMIN_USER: ${GRAFANA_ADMIN_USER:-admin}
       GF_SECURITY_ADMIN_PASSWORD: ${GRAFANA_ADMIN_PASSWORD:-admin}
+      PROMETHEUS_USER: ${GRAFANA_ADMIN_USER:-admin}
+      PROMETHEUS_PASSWORD: ${GRAFANA_ADMIN_PASSWORD:-admin}
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
       GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"

@@ -78,6 +78,10 @@ monitoring:
   # Create ServiceMonitors for the operator and the nodes of all its clusters. Requires the
   # Prometheus Operator.
   serviceMonitor: false
+  # A Secret in the release's namespace, with a bearer token under the key `token`. The metrics
+  # name the queues of the clusters that accept it. Anyone who can create a Service in a watched
+  # namespace can obtain it, so allow only `queue.describe`.
+  tokenSecret: ''
   # Create a PrometheusRule with the alerts in docs/reference/runbook.md. Requires the Prometheus
   # Operator.
   prometheusRule: false

@@ -36,6 +36,8 @@ scrape_configs:
   scheme: https
   tls_config:
     ca_file: /etc/dss/tls/ca.crt
+  authorization:
+    credentials_file: /prometheus/metrics-token
 - job_name: dss-cache
   static_configs:
   - targets:

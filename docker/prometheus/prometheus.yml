@@ -30,6 +30,8 @@ scrape_configs:
     - __address__
     regex: ([^:]+):.*
     target_label: node
+  authorization:
+    credentials_file: /prometheus/metrics-token
 - job_name: dss-cache
   static_configs:
   - targets:

@@ -57,6 +57,12 @@ spec:
       replacement: https
     tlsConfig:
       insecureSkipVerify: true
+    {{- if .Values.monitoring.tokenSecret }}
+    authorization:
+      credentials:
+        name: {{ .Values.monitoring.tokenSecret | quote }}
+        key: token
+    {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor

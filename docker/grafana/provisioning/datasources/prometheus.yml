@@ -10,3 +10,7 @@ datasources:
   editable: false
   jsonData:
     timeInterval: 5s
+  basicAuth: true
+  basicAuthUser: $PROMETHEUS_USER
+  secureJsonData:
+    basicAuthPassword: $PROMETHEUS_PASSWORD
