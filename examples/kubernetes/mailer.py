@@ -4,6 +4,7 @@
 """
 
 import sys
+import time
 
 from dss.client import sync
 
@@ -13,6 +14,14 @@ worker = sync.Worker(sync.connect(), queue="mail/outgoing")
 @worker.task("deliver")
 def deliver(number: int) -> None:
     print(f"delivered mail {number}", flush=True)
+
+
+@worker.task("newsletter", retries=0)
+def newsletter(seconds: int) -> None:
+    """Take a long time, as a task that a rollout meets."""
+    print(f"began a newsletter of {seconds} s", flush=True)
+    time.sleep(seconds)
+    print(f"finished a newsletter of {seconds} s", flush=True)
 
 
 if __name__ == "__main__":

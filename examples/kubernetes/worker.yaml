@@ -6,10 +6,18 @@ spec:
   template:
     metadata: {labels: {app: mailer}}
     spec:
+      # Longer than --grace, so that the worker can requeue its unfinished tasks before SIGKILL.
+      terminationGracePeriodSeconds: 75
       containers:
         - name: worker
           image: dss-node:0.4.0 # it includes the SDK
           command: [dss, worker, "mailer:worker", "--health=:8080"]
+          # In a rollout, running tasks get a minute to finish. Longer ones start again on a new
+          # worker, without using up an attempt.
+          args: [--grace=60, --requeue-on-shutdown]
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+            limits: {memory: 512Mi}
           ports: [{name: health, containerPort: 8080}]
           # Allow five minutes for importing the application.
           startupProbe:

@@ -13,7 +13,7 @@ import sys
 from typing import Final
 
 from dss.base.errors import EXIT_FAILED, ConfigProblem
-from dss_operator.settings import EXIT_CONFIG, load_settings
+from dss.base.init_process import fork_if_process_1
 
 RECURSION_MAX: Final = 50_000
 """The API server stores a `podTemplate` that is nested up to 10,000 levels deep.
@@ -23,6 +23,9 @@ With Python's default limit, one such resource would make every list of DSSClust
 
 
 def main() -> int:
+    # Slow imports come after `fork_if_process_1`, because a SIGTERM is lost until then.
+    from dss_operator.settings import EXIT_CONFIG, load_settings
+
     try:
         import kopf
         import kubernetes.aio  # noqa: F401
@@ -53,4 +56,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    fork_if_process_1()
     sys.exit(main())

@@ -13,15 +13,20 @@ import logging
 import os
 import ssl
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from typing import Any, Final
 
 import kopf
 
 from dss.base.backoff import Backoff
+from dss.base.errors import EXIT_FAILED
+from dss.base.tasks import on_essential_failure
 from dss_operator.clients.kube import connect
 from dss_operator.runtime import Runtime
 from dss_operator.settings import load_settings
 from dss_operator.state import CLUSTER_LABEL, GROUP, PLURAL, VERSION
+
+log = logging.getLogger(__name__)
 
 WATCH_TIMEOUT_S: Final = 300
 """Restart each watch after this time, so that a silently dropped connection is noticed."""
@@ -50,6 +55,13 @@ class _Connection(kopf.ConnectionInfo):
 
 class _Process:
     runtime: Runtime | None = None
+    cleanup: Final = ExitStack()
+
+
+def _exit_at_once(reason: str) -> None:
+    """Exit, so that Kubernetes restarts the operator. Every reconcile survives a crash."""
+    log.critical("exiting: %s", reason)
+    os._exit(EXIT_FAILED)
 
 
 @kopf.on.startup()
@@ -65,12 +77,14 @@ async def start(settings: kopf.OperatorSettings, **_: Any) -> None:
     operator_settings = load_settings(os.environ)
     runtime = Runtime(operator_settings, await connect())
     await runtime.wait_for_crd()
+    _Process.cleanup.enter_context(on_essential_failure(_exit_at_once))
     runtime.start()
     _Process.runtime = runtime
 
 
 @kopf.on.cleanup()
 async def stop(**_: Any) -> None:
+    _Process.cleanup.close()
     if _Process.runtime is not None:
         await _Process.runtime.close()
         _Process.runtime = None

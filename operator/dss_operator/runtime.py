@@ -11,8 +11,6 @@ import hashlib
 import logging
 import secrets
 import time
-from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Final
 
 from prometheus_client import start_http_server
@@ -34,8 +32,6 @@ log = logging.getLogger(__name__)
 
 CRD_POLL_INTERVAL_S: Final = 2.0
 """The interval between checks for the CRD, while it is not installed yet."""
-RESTART_DELAY_S: Final = 5.0
-"""The delay before a task that raised an unexpected exception starts again."""
 SECRET_BYTES: Final = 32
 """The random bytes in each generated secret, which give 43 characters of base64url."""
 
@@ -49,16 +45,6 @@ def lease_name(namespaces: tuple[str, ...]) -> str:
         scope = hashlib.sha256(",".join(namespaces).encode()).hexdigest()[:12]
         return f"{FIELD_MANAGER}.{scope}"
     return ".".join((FIELD_MANAGER, *namespaces))
-
-
-async def supervise(name: str, run: Callable[[], Awaitable[None]]) -> None:
-    """Call `run` until it returns, so that no unexpected exception can end one of the loops."""
-    while True:
-        try:
-            return await run()
-        except Exception:
-            log.exception("task %s failed, and restarts in %g s", name, RESTART_DELAY_S)
-        await asyncio.sleep(RESTART_DELAY_S)
 
 
 class Runtime:
@@ -128,15 +114,11 @@ class Runtime:
             host = self.settings.bind_host.strip("[]")
             start_http_server(self.settings.metrics_port, host, registry=self.metrics.registry)
         self.metrics.holder.set_function(lambda: float(self.leadership.held))
-        loops: dict[str, Callable[[], Awaitable[None]]] = {
-            "lease": self.leadership.run,
-            "backups": BackupController(self._deps).run,
-            "resources": ResourceController(self._deps, self._clusters).run,
-        }
+        self._tasks.spawn(self.leadership.run(), "lease")
+        self._tasks.spawn(BackupController(self._deps).run(), "backups")
+        self._tasks.spawn(ResourceController(self._deps, self._clusters).run(), "resources")
         if not self.settings.watch_namespaces:
-            loops["keep"] = partial(protect_crd, self.kube, self.leadership)
-        for name, run in loops.items():
-            self._tasks.spawn(supervise(name, run), name)
+            self._tasks.spawn(protect_crd(self.kube, self.leadership), "keep")
 
     def changed(
         self, namespace: str, name: str, fingerprint: object, *, deleted: bool = False
@@ -171,7 +153,7 @@ class Runtime:
     async def _run(self, key: tuple[str, str], cluster: ClusterReconciler) -> None:
         self.metrics.clusters.inc()
         try:
-            await supervise("/".join(key), cluster.run)
+            await cluster.run()
         finally:
             self.metrics.clusters.dec()
             if self._clusters.get(key) is cluster:

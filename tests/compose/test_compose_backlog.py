@@ -119,9 +119,10 @@ def assert_no_node_died(stack: Stack, after: str) -> None:
 
 
 def peak_mib(stack: Stack, name: str) -> int:
-    """Return the process's largest resident size, which includes mapped files."""
-    status = stack.run_checked("exec", "-T", name, "grep", "VmHWM", "/proc/1/status")
-    return int(status.split()[1]) // 1_024
+    """Return the node's largest resident size, which includes mapped files."""
+    # The node is a child of process 1, and the container's largest process.
+    peaks = stack.run_checked("exec", "-T", name, "sh", "-c", "grep -hs VmHWM /proc/*/status; true")
+    return max(int(line.split()[1]) for line in peaks.splitlines()) // 1_024
 
 
 def produce_until(producers: Producers, description: str, is_done: Callable[[], object]) -> None:

@@ -5,6 +5,7 @@
 * `processes`: real child processes, such as nodes, Redis and PostgreSQL.
 * `clients`: requests and checks that work with any kind of node.
 * `inputs`: settings, tokens, certificates and other test data.
+* `faulty_loops`: finds the background loops, and injects errors into them.
 * `manual`: runs the examples in the manual.
 
 The modules in this folder control time, waiting, and the selection and reports of tests.

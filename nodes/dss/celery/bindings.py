@@ -26,6 +26,7 @@ from kombu.transport.virtual.exchange import TopicExchange
 
 from dss.base.errors import Conflict, DssError, Forbidden, NotFound
 from dss.base.names import RECORDS_QUEUE, fitting_key, is_direct_queue
+from dss.base.tasks import supervised
 from dss.celery.binding_records import Records
 from dss.celery.settings import OUTAGE
 from dss.client.client import Client
@@ -209,6 +210,7 @@ class Bindings:
         if self._renewing is not None:
             self._renewing.cancel()
 
+    @supervised
     async def _renew(self, is_consumed: Callable[[str], bool]) -> None:
         was_reset = asyncio.Event()
         while True:

@@ -35,6 +35,7 @@ from typing import Final, Literal
 from dss.base.client_identity import default_name
 from dss.base.errors import DssError
 from dss.base.task_formats import NOTICE_HEADER, RERUN_HEADER
+from dss.base.tasks import PeriodicTimer
 from dss.celery import activity, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import Envelope, decode, early_eta
@@ -152,6 +153,7 @@ class Inbox:
         self._lease_s = lease_s
         self._on_ready = on_ready
         self._loop = asyncio.get_running_loop()
+        self._stop_poll = PeriodicTimer(self._drain_if_stopping, lambda: STOP_POLL_S, self._loop)
         self.ready: deque[Delivery | Exception] = deque()
         self._slots = Slots(self._free_slots, prefetches=True)
         self._worker: Backlog | None = None
@@ -296,17 +298,19 @@ class Inbox:
         self._receivers[consumer] = self._loop.create_task(self._receive_forever(consumer))
         if consumer.runs_tasks and self._worker is None:
             self._worker = Backlog.current()
+            self._stop_poll.start()
             self._drain_if_stopping()
         if consumer.runs_tasks and self._worker is not None:
             subscription = self._subscription_of(consumer)
             subscription.heartbeats.start(partial(activity.sample, self._worker, subscription))
 
     def _drain_if_stopping(self) -> None:
-        if self._worker is not None and self._worker.is_stopping():
+        if self._worker is None:
+            self._stop_poll.stop()
+        elif self._worker.is_stopping():
             self._flush()
             self._slots.drain()
-        elif self._worker is not None:
-            self._loop.call_later(STOP_POLL_S, self._drain_if_stopping)
+            self._stop_poll.stop()
 
     def _free_slots(self) -> int:
         # A task is reserved before it leaves this set, so this order of reads misses none.

@@ -15,6 +15,7 @@ from celery.exceptions import ImproperlyConfigured
 
 from dss.base.errors import DssError, Forbidden, Invalid, NotFound, TooLarge, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
+from dss.base.tasks import supervised
 from dss.celery.bindings import OPTIONAL_S, Binding, Bindings
 from dss.celery.envelope import Outgoing
 from dss.celery.large_messages import LargeMessages
@@ -304,6 +305,7 @@ class Outbox:
         if self._flusher is None or self._flusher.done():
             self._flusher = asyncio.create_task(self._flush_events(), name="dss-celery-events")
 
+    @supervised
     async def _flush_events(self) -> None:
         while self._events:
             await asyncio.sleep(EVENTS_LINGER_S)

@@ -1,4 +1,4 @@
-"""The `dss` entry point: builds the command tree, runs a command and maps errors to exit codes."""
+"""The `dss` command: builds the command tree, runs a command and maps errors to exit codes."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from dss.base.errors import (
     Unavailable,
 )
 from dss.base.escapes import escape_controls, escape_lines
+from dss.base.init_process import fork_if_process_1
 from dss.cli.backup.parser import add_backup, add_restore
 from dss.cli.cache.parser import add_cache
 from dss.cli.cluster.parser import add_administration, add_getting_started
@@ -268,4 +269,5 @@ def _add_completion(commands: Commands) -> None:
 
 
 if __name__ == "__main__":
+    fork_if_process_1()
     sys.exit(main())

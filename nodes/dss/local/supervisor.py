@@ -32,6 +32,7 @@ import msgspec
 from dss.base.errors import EXIT_CONFIG
 from dss.base.limits import MIB
 from dss.base.redaction import repr_without
+from dss.base.tasks import supervised
 from dss.server.common import internal_limits
 
 RESTART_DELAY_MS_MIN: Final = 500
@@ -125,6 +126,7 @@ class Supervisor:
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(number)
 
+    @supervised
     async def _watch(self, node: NodeState) -> None:
         failures = 0
         while not self._stopping.is_set():
@@ -176,14 +178,20 @@ class Supervisor:
             with contextlib.suppress(ProcessLookupError):
                 process.terminate()
         try:
-            while True:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_LOG_CHECK_INTERVAL_S):
-                        return await process.wait()
-                await asyncio.to_thread(_rotate_open_log, command.log)
+            return await _wait_for_exit(process, command.log)
         finally:
             node.pid = 0
             self._running.pop(command.name, None)
+
+
+@supervised
+async def _wait_for_exit(process: asyncio.subprocess.Process, log: Path) -> int:
+    """Rotate a node's log until its process exits, and return the exit code."""
+    while True:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_LOG_CHECK_INTERVAL_S):
+                return await process.wait()
+        await asyncio.to_thread(_rotate_open_log, log)
 
 
 def open_log(path: Path) -> IO[bytes]:

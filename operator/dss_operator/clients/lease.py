@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Any, Final
 
+from dss.base.tasks import supervised
 from dss_operator.clients.kube import LEASES, ApiError, Kube
 from dss_operator.state import Object
 
@@ -77,21 +78,20 @@ class Leadership:
     async def run(self) -> None:
         """Acquire and renew the Lease until cancelled, then release it."""
         try:
-            while True:
-                await self._attempt()
-                await asyncio.sleep(self._lease_s / RENEWALS)
+            await self._keep_renewing()
         finally:
             if self.held:
                 self._held_until = float("-inf")
                 await asyncio.shield(self._release())
 
-    async def _attempt(self) -> None:
-        try:
-            await self.try_acquire_or_renew()
-        except ApiError as error:
-            log.warning("lease %s/%s: %s", self.namespace, self.name, error)
-        except Exception:  # such as an unreadable token or a malformed response: retry later
-            log.exception("lease %s/%s", self.namespace, self.name)
+    @supervised
+    async def _keep_renewing(self) -> None:
+        while True:
+            try:
+                await self.try_acquire_or_renew()
+            except ApiError as error:
+                log.warning("lease %s/%s: %s", self.namespace, self.name, error)
+            await asyncio.sleep(self._lease_s / RENEWALS)
 
     async def try_acquire_or_renew(self) -> bool:
         """Try once to acquire or renew the Lease. Return True if this process now holds it."""

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any, Final
 
+from dss.base.tasks import supervised
 from dss.deploy.kube.crd_protection import OPERATOR_POLICY, POLICY_KINDS, protection_objects
 from dss_operator.clients.kube import Api, ApiError, Kube, LeaseNotHeld
 from dss_operator.clients.lease import Leadership
@@ -22,6 +23,7 @@ log = logging.getLogger("dss_operator.crd_protection")
 RETRY_INTERVAL_S: Final = 10.0
 
 
+@supervised
 async def protect_crd(
     kube: Kube, leadership: Leadership, sleep: Callable[[float], Any] = asyncio.sleep
 ) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final
 
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.kube import CLUSTERS, Api, ApiError, LeaseNotHeld
 from dss_operator.cluster import FOLLOW_UP_MAX_S, ClusterReconciler, Deps
@@ -66,12 +66,16 @@ class ResourceController:
 
     async def run(self) -> None:
         try:
-            while True:
-                await self._deps.leadership.wait()
-                await self.poll()
-                await asyncio.sleep(self._deps.settings.sample_s)
+            await self._keep_polling()
         finally:
             await self.tasks.stop()
+
+    @supervised
+    async def _keep_polling(self) -> None:
+        while True:
+            await self._deps.leadership.wait()
+            await self.poll()
+            await asyncio.sleep(self._deps.settings.sample_s)
 
     async def poll(self) -> None:
         """List the resources, and start a reconcile for each cluster that needs one."""

@@ -239,6 +239,74 @@ def test_operator_without_the_permissions__manages_the_cluster(shop, kubectl, op
         kubectl.patch(SYSTEM, "clusterrole", DEPLOYMENT, {"rules": role["rules"]})
 
 
+def python(kubectl, pod, code):
+    return kubectl("-n", SHOP, "exec", pod, "--", "python", "-c", code).strip()
+
+
+def logs(kubectl, pod):
+    return kubectl.run("-n", SHOP, "logs", pod).stdout
+
+
+def start_worker_pod(kubectl, name, code):
+    """Start a pod like the example's, whose process 1 is a worker of the module `code`."""
+    spec = kubectl.get("-n", SHOP, "deployment", "mailer")["spec"]["template"]["spec"]
+    spec["volumes"] = [{"name": "code", "configMap": {"name": name}}]
+    common = {"apiVersion": "v1", "metadata": {"name": name, "namespace": SHOP}}
+    kubectl.apply(
+        common | {"kind": "ConfigMap", "data": {"mailer.py": code}},
+        common | {"kind": "Pod", "spec": spec},
+    )
+
+
+def test_worker_deleted_while_it_imports__exits_at_once(shop, kubectl):
+    start_worker_pod(kubectl, "slow", "import time; print('importing'); time.sleep(3600)")
+    wait_until("the worker imports", lambda: "importing" in logs(kubectl, "slow"), 240)
+    began = time.monotonic()
+    kubectl("-n", SHOP, "delete", "pod", "slow", timeout_s=240)
+    assert time.monotonic() - began < 60, "only SIGKILL, after 75 s, has ended the worker"
+
+
+ORPHANS = """
+import subprocess
+from dss.client import sync
+worker = sync.Worker(sync.connect(), queue="mail/orphans")
+for _ in range(5):
+    subprocess.run("sleep 0.1 &", shell=True, capture_output=True)
+print("the orphans have exited")
+"""
+
+
+def test_worker_as_process_1__leaves_no_zombies(shop, kubectl):
+    start_worker_pod(kubectl, "orphans", ORPHANS)
+    wait_until("the orphans exit", lambda: "have exited" in logs(kubectl, "orphans"), 240)
+    states = ("sh", "-c", "grep -hs ^State: /proc/[0-9]*/status; true")
+
+    def has_no_zombie():
+        return "zombie" not in kubectl("-n", SHOP, "exec", "orphans", "--", *states)
+
+    wait_until("no zombie is left", has_no_zombie, 30)
+    kubectl("-n", SHOP, "delete", "pod", "orphans")
+
+
+def test_rollout_during_long_tasks__one_finishes_and_a_longer_one_starts_again(shop, kubectl):
+    """This test leaves a task running, so only the deletion of the cluster may follow it."""
+    (first,) = workers(kubectl)
+    with kubectl.process("-n", SHOP, "logs", "--follow", first) as follower:
+        try:
+            python(kubectl, first, "from mailer import newsletter as n; n.send(3600); n.send(58)")
+            wait_until("both tasks run", lambda: logs(kubectl, first).count("began a") == 2, 60)
+            kubectl("-n", SHOP, "rollout", "restart", "deployment/mailer")
+            before = follower.communicate(timeout=300)[0]
+        finally:
+            follower.kill()
+    assert "finished a newsletter of 58 s" in before
+    (second,) = workers(kubectl) - {first}
+    wait_until("the longer task runs again", lambda: "of 3600 s" in logs(kubectl, second), 120)
+    assert "of 58 s" not in logs(kubectl, second)
+    kubectl("-n", SHOP, "scale", "deployment/mailer", "--replicas=0")
+    kubectl("-n", SHOP, "delete", "pod", second, "--grace-period=1", "--ignore-not-found")
+
+
 def test_cluster_is_gone__namespaces_can_be_deleted(shop, kubectl):
     shop.patch({"auth": {"namespaces": [{"name": TEAM, "prefixes": ["team-"]}]}})
     kubectl.patch(SHOP, "dssqueue", "mail", {"spec": {"reclaim": "Delete"}})

@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 
+from dss.base.backoff import Backoff
 from dss_operator.clients.kube import LIST_PAGES_MAX, NODES, ApiError, Kube, Response
 from dss_operator.cluster import RECONCILE_INTERVAL_MIN_S
 from dss_operator.runtime import Runtime
@@ -164,7 +165,7 @@ async def test_transport_ignores_its_timeout__the_call_fails(monkeypatch):
 
 @scenario
 async def test_malformed_list_of_backups__the_backup_task_continues(monkeypatch):
-    monkeypatch.setattr("dss_operator.runtime.RESTART_DELAY_S", 0.01)
+    monkeypatch.setattr("dss.base.tasks.RESTART_BACKOFF", Backoff(0.01, 0.01))
     lab = Lab()
     malformed = {"code": 200, "items": [{}]}
     lab.api.fault_by = lambda call: malformed if call.plural == "dssbackups" else None

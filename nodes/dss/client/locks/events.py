@@ -17,6 +17,7 @@ import msgspec
 
 from dss.base.backoff import Backoff
 from dss.base.limits import EVENTS_COMMENT_S
+from dss.base.tasks import supervised
 from dss.client.transport.discovery import Nodes
 
 CONNECT_S: Final = 3.0
@@ -78,6 +79,7 @@ class LockEvents:
         self.is_obsolete = True
         self._put(GAP)
 
+    @supervised
     async def _run(self) -> None:
         retries = 0
         while not self._http.closed:
@@ -113,7 +115,8 @@ class LockEvents:
                         self._take(text)
         except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError, ValueError):
             pass  # the caller tries the next node
-        was, self.connected = self.connected, False
+        finally:
+            was, self.connected = self.connected, False
         return was
 
     def _take(self, fields: dict[str, str]) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Coroutine
 from typing import Any, Final
 
 from dss.base.errors import Indeterminate, Unavailable
-from dss.base.tasks import TaskSet
+from dss.base.tasks import PeriodicTimer, TaskSet
 from dss.client.affinity import Affinity
 from dss.client.clock import clock_s
 from dss.client.errors import Closed
@@ -60,7 +60,9 @@ class SessionPool:
         self._retired: set[Session] = set()
         """Sessions that take no new locks, and end when their last lock is released."""
         self._cleanups = TaskSet()
-        self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_timer = PeriodicTimer(self._end_idle, self._begin_idle_period)
+        self._earlier_numbers: dict[Session, int] = {}
+        """Each shared session's newest sequence number, when the timer's period began."""
         in_child(self._forked)
 
     def _forked(self) -> None:
@@ -137,8 +139,7 @@ class SessionPool:
         for task in self._opening.values():
             task.cancel()
         await asyncio.gather(*self._opening.values(), return_exceptions=True)
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
+        self._idle_timer.stop()
         live, self.live = list(self.live.values()), {}
         await asyncio.gather(*(session.end() for session in live))
         await self._cleanups.wait(CLOSE_S)
@@ -201,22 +202,25 @@ class SessionPool:
         unused = [each for each in self._all_shared() if not each.uses and _newest_number(each)]
         for oldest in unused[:-UNUSED_SESSIONS_MAX]:
             self._end_if_unused(oldest)
-        if self._idle_timer is None:
-            self._end_idle({})
+        if len(self._shared) > 1:
+            self._idle_timer.start()
         return session
 
     def _all_shared(self) -> list[Session]:
         return [session for sessions in self._shared.values() for session in sessions]
 
-    def _end_idle(self, earlier: dict[Session, int]) -> None:
-        """End the unused sessions whose newest sequence number is still the one in `earlier`."""
+    def _begin_idle_period(self) -> float:
+        self._earlier_numbers = {session: _newest_number(session) for session in self._all_shared()}
+        return IDLE_S
+
+    def _end_idle(self) -> None:
+        """End the unused sessions that have sent no request since the period began."""
+        earlier, self._earlier_numbers = self._earlier_numbers, {}
         for session in self._all_shared():
             if len(self._shared) > 1 and earlier.get(session) == _newest_number(session):
                 self._end_if_unused(session)
-        self._idle_timer = None
-        if len(self._shared) > 1:
-            numbers = {session: _newest_number(session) for session in self._all_shared()}
-            self._idle_timer = self._affinity.loop.call_later(IDLE_S, self._end_idle, numbers)
+        if len(self._shared) <= 1:
+            self._idle_timer.stop()
 
     def _end_if_unused(self, session: Session) -> None:
         with self.mutex:  # a calling thread may have chosen the session for its next lock

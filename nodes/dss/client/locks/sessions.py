@@ -12,7 +12,7 @@ from dss.base.errors import DssError, Indeterminate, Overloaded
 from dss.base.overload import SHED_REASON
 from dss.base.redaction import scrubbed
 from dss.base.session_ids import short_id
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.locks.channel import BACKOFF, LockChannel
@@ -264,10 +264,13 @@ class Session:
             async with asyncio.timeout(END_S):
                 await self._channel.call_until("session.end", {"session": self.id}, retry_until_s)
 
+    @supervised
     async def _keep_alive(self) -> None:
         interval_s = self.ttl_ms / 1_000 / KEEPALIVES_PER_TTL
         silent_s = max(SILENT_S_MIN, interval_s / 2)
-        wait_s = interval_s
+        # After an error, part of the interval since the last renewal has already passed.
+        renewed_s = self.safe_until_s - self.ttl_ms / 1_000 * (1 - DRIFT)
+        wait_s = max(0.0, renewed_s + interval_s - clock_s())
         while True:
             await self._sleep(wait_s)
             sent_s = clock_s()

@@ -15,6 +15,7 @@ from weakref import WeakMethod
 import msgspec
 
 from dss.base.heartbeats import Heartbeat
+from dss.base.tasks import supervised
 from dss.client.queues.requests import QueueRequests
 from dss.client.transport.operations import QUEUE
 
@@ -33,6 +34,7 @@ class _Watchdog:
                 threading.Thread(target=self._run, name="dss-heartbeat", daemon=True).start()
             self._checks.append(WeakMethod(check))
 
+    @supervised
     def _run(self) -> None:
         while True:
             time.sleep(INTERVAL_S)

@@ -42,6 +42,7 @@ from dss.base.limits import (
     KNOWN_TASKS_MAX,
     RECENT_TASKS_MAX,
 )
+from dss.base.tasks import PeriodicTimer
 from dss.client.clock import clock_s
 from dss.client.errors import Closed
 from dss.client.queues import blocked_loops
@@ -120,7 +121,7 @@ class Heartbeats:
         self._queue = leases.queue
         self._loop = asyncio.get_running_loop()
         self._finished = deque[tuple[str, str, Outcome, float, float, str]](maxlen=FINISHED_MAX)
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._tick, self._interval_s, self._loop)
         self._request: asyncio.Task[None] | None = None
         self._ticked_s = clock_s()
         self._interrupted: list[Interruption] = []
@@ -144,7 +145,7 @@ class Heartbeats:
         _started.add(self)
         self._sample, self._sent = sample, None
         # A timer leaves no pending task behind if the loop closes. Its context has no trace.
-        self._timer = self._loop.call_later(delay_s, self._tick, context=Context())
+        Context().run(self._timer.start, delay_s)
         if self._queue.channel.direct is None:  # The blocking client's loop runs no handlers.
             blocked_loops.watch(self._send_if_blocked)
 
@@ -162,16 +163,14 @@ class Heartbeats:
                 self._loop.call_soon_threadsafe(self._advance_timer, context=Context())
 
     def _advance_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._timer.is_running:
+            self._timer.stop()
             delay_s = max(0.0, self._ticked_s + PROGRESS_INTERVAL_S - clock_s())
-            self._timer = self._loop.call_later(min(delay_s, INTERVAL_S), self._tick)
+            self._timer.start(min(delay_s, INTERVAL_S))
 
     def stop(self) -> None:
         _started.discard(self)
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._timer.stop()
 
     async def end(self) -> None:
         """Report the last attempts, and remove the worker from the list."""
@@ -189,19 +188,20 @@ class Heartbeats:
 
     async def is_future_at_nodes(self, unix_s: float) -> bool:
         """Return True if the clock of the queue nodes has certainly not reached a time."""
-        if self._clock_offset_s == math.inf and self._timer and not self._is_refused():
+        if self._clock_offset_s == math.inf and self._timer.is_running and not self._is_refused():
             await self._send(self._heartbeat())
         return unix_s > clock_s() + self._clock_offset_s + CLOCK_ERROR_S
 
     def _is_refused(self) -> bool:
         return clock_s() < self._refused_s + OLDER_NODE_S
 
+    def _interval_s(self) -> float:
+        return min(PROGRESS_INTERVAL_S, INTERVAL_S) if self._is_hurried else INTERVAL_S
+
     def _tick(self) -> None:
         self._ticked_s = clock_s()
         is_busy = self._request is not None and not self._request.done()
         self._is_hurried = self._is_hurried and is_busy
-        interval_s = min(PROGRESS_INTERVAL_S, INTERVAL_S) if self._is_hurried else INTERVAL_S
-        self._timer = self._loop.call_later(interval_s, self._tick)
         if self._is_refused():
             self._finished.clear()
         elif not is_busy:
@@ -310,7 +310,7 @@ class Heartbeats:
 
     def _send_if_blocked(self) -> bool:
         """Report from another thread while the loop is blocked. Return False after the end."""
-        if self._timer is None or self._loop.is_closed():
+        if not self._timer.is_running or self._loop.is_closed():
             return False
         if clock_s() > self._ticked_s + INTERVAL_S + BLOCKED_S and not self._is_refused():
             with suppress(KeyError, RuntimeError):  # The loop has resumed, and changes the state.

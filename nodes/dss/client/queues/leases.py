@@ -19,7 +19,7 @@ import msgspec
 
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import VISIBILITY_MS_MAX
-from dss.base.tasks import TaskSet
+from dss.base.tasks import PeriodicTimer, TaskSet
 from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
@@ -132,7 +132,7 @@ class Leases:
         self._releasing = TaskSet()
         # A timer drives the extensions, so that no task is left pending if the event loop closes
         # while leases outlast `end`.
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._on_timer, self._next_extension_s)
         self._due_s = 0.0
         self._stalls = 0
         """How many times the lease extension timer fired a whole interval late, which shows that
@@ -152,9 +152,12 @@ class Leases:
 
     def start(self) -> None:
         """Start extending the leases of received messages."""
+        self._timer.start()
+
+    def _next_extension_s(self) -> float:
         interval_s = self.seconds / ROUNDS
         self._due_s = clock_s() + interval_s
-        self._timer = asyncio.get_running_loop().call_later(interval_s, self._on_timer)
+        return interval_s
 
     async def end(self, running: Collection[str] = ()) -> None:
         """Shut down, and requeue the messages that the consumer has not finished.
@@ -168,8 +171,7 @@ class Leases:
         """
         self._ended = True
         if not running:
-            if self._timer is not None:
-                self._timer.cancel()
+            self._timer.stop()
             if self._extending is not None:
                 self._extending.cancel()
                 await asyncio.wait([self._extending])
@@ -204,7 +206,7 @@ class Leases:
         return messages
 
     def _is_timer_late(self) -> bool:
-        return self._timer is not None and clock_s() > self._due_s + LATE_SHARE * self.seconds
+        return self._timer.is_running and clock_s() > self._due_s + LATE_SHARE * self.seconds
 
     async def _receive_provisionally(self, max: int, wait: Duration | None) -> list[Message]:
         if clock_s() >= self._provisional_from_s:
@@ -461,12 +463,12 @@ class Leases:
 
     def _on_timer(self) -> None:
         if self._ended and not self._held:
+            self._timer.stop()
             return
         if clock_s() > self._due_s + self.seconds / ROUNDS:
             self._stalls += 1
         self._freezes += self._is_timer_late()
         self._needs_extension = True
-        self.start()
         if self._held:
             self.catch_up()
 

@@ -190,11 +190,11 @@ class Slots:
                 stuck = earlier[member] - member.leases.throttled
                 member.release_unstarted(lambda message: message.receipt in stuck)
 
+        self._is_watching = False
         for member in self.members & earlier.keys() if self.free() < 0 else ():
             # The settings wait for earlier requests, or reads would pile up during an outage.
             if earlier[member] & member.leases.unstarted and (member.limits or not member.requests):
                 member.spawn(release(member))
-        self._is_watching = False
         self.watch(loop)
 
     async def _poll(self, member: Member, count: int, wait: Duration | None) -> list[Message]:

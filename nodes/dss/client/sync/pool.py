@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from dss.base.errors import DssError, Indeterminate
 from dss.base.limits import STREAM_HEARTBEAT_S
+from dss.base.tasks import PeriodicTimer
 from dss.base.websocket import GOING_AWAY
 from dss.client.clock import clock_s
 from dss.client.sync.concurrency import start_os_thread
@@ -147,7 +148,7 @@ class _Pool:
         self._paused_until_s = 0.0
         self._opening = False
         self._closed = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._close_unused, lambda: IDLE_S / 2, self._loop)
 
     # --- in a calling thread ------------------------------------------------------------------
 
@@ -215,12 +216,12 @@ class _Pool:
         self._opening = False
         if not self._closed:
             self.idle.append(connection)
-            if self._timer is None:
-                self._close_unused()
+            self._timer.start()
 
     def _close_unused(self) -> None:
         self.close_idle(used_before_s=clock_s() - IDLE_S)
-        self._timer = self._loop.call_later(IDLE_S / 2, self._close_unused) if self._all else None
+        if not self._all:
+            self._timer.stop()
 
     def close_idle(self, used_before_s: float) -> None:
         """End the free connections that have not been used since a time. Thread-safe."""
@@ -235,8 +236,7 @@ class _Pool:
     def close(self, *, abort: bool) -> None:
         """End the free connections, and with `abort` also those with a request in flight."""
         self._closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
         self.close_idle(used_before_s=clock_s())
         for reference in self._all.copy() if abort else ():
             if (connection := reference()) is not None:

@@ -15,6 +15,7 @@ import msgspec
 from dss.base.errors import Indeterminate, Invalid, TooLarge
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
 from dss.base.overload import BACKLOG_OP
+from dss.base.tasks import PeriodicTimer
 from dss.base.websocket import PROGRESS
 from dss.client.clock import clock_s
 from dss.client.transport import health
@@ -84,7 +85,7 @@ class Link:
         self._early = early
         self._next_id = next_id
         self._on_check: Callable[[], None] = lambda: None
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._tick, lambda: health.TICK_S, self.end.loop)
         self._ticked_s = clock_s()
         self._read_s = self.end.last_read_s
         self._unsent = 0
@@ -121,6 +122,7 @@ class Link:
         """Become the current link. `on_check` is called whenever its health may have changed."""
         self._on_check = on_check
         self.end.deliver_to(on_message)
+        self._timer.start()
         self._tick()
         while self._early:
             on_message(self._early.pop(0))
@@ -133,8 +135,7 @@ class Link:
 
     def release(self) -> None:
         """Close the connection, and fail the requests in flight."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
         self.opened.release()
         for request_id in list(self.sent):
             self._fail(request_id, f"the stream to {self.endpoint} broke")
@@ -182,8 +183,8 @@ class Link:
 
     def _tick(self) -> None:
         if self.end.closed.done():
+            self._timer.stop()
             return
-        self._timer = self.end.loop.call_later(health.TICK_S, self._tick)
         self._note_activity()
         self.watchdog.tick(self.sent)
         previous_s = self._ticked_s

@@ -19,6 +19,7 @@ from typing import Final
 from dss.base.backoff import Backoff
 from dss.base.errors import Overloaded
 from dss.base.overload import CANCEL_OP, SHED_REASON
+from dss.base.tasks import PeriodicTimer
 from dss.client.clock import clock_s
 from dss.client.transport.base import Response, is_shed
 from dss.client.transport.operations import URGENT_OPS
@@ -84,7 +85,7 @@ class Throttle:
         self._responded_s = self._activated_s = -math.inf
         self._withheld_peak, self._growth_s = 0, _NO_GROWTH
         """When `note_withheld` saw the first and the latest peak of the current series."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._tick, lambda: TICK_S)
 
     def backlog(self) -> int:
         """Return the number of calls that have had to wait, and were not sent."""
@@ -98,6 +99,7 @@ class Throttle:
             self._activated_s = self._accepted_s = self._limited_s
             self._window, self._is_slow_start, self._peak = WINDOW_INITIAL, True, 0
             self._round_trip_s = 0.0
+            self._timer.start()
             self._tick()
 
     def suspect_overload(self) -> None:
@@ -131,8 +133,7 @@ class Throttle:
     def close(self) -> None:
         """Let all waiting calls continue."""
         self.is_active, self._window = False, math.inf
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
         self._wake()
 
     async def wait(
@@ -273,7 +274,6 @@ class Throttle:
         for attempt in [each for each, at_s in self._sent.items() if now_s - at_s >= ACCEPTED_S]:
             self._on_accepted(self._sent.pop(attempt))
         self._wake()
-        if self._waiting or now_s - self._limited_s < CALM_S:
-            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
-        else:
+        if not self._waiting and now_s - self._limited_s >= CALM_S:
+            self._timer.stop()
             self.is_active = False

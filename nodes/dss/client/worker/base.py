@@ -15,6 +15,7 @@ import msgspec
 
 from dss.base.errors import DssError, Invalid
 from dss.base.escapes import EscapingFormatter
+from dss.base.tasks import on_essential_failure
 from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
 from dss.client.clock import clock_s
@@ -33,7 +34,7 @@ from dss.client.worker.cron import Cron
 from dss.client.worker.declared_settings import queues_to_configure
 from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.forced_stops import ForcedStop
-from dss.client.worker.health import STOPPING, Health, WorkerHealth
+from dss.client.worker.health import BROKEN, STOPPING, Health, WorkerHealth
 from dss.client.worker.health_server import HealthServer
 from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues
@@ -296,8 +297,10 @@ class WorkerBase(Generic[C]):
         self._started_s = clock_s()
         running_workers.append(self)
         try:
-            with self._serving_health():
+            with self._serving_health(), on_essential_failure(self._stop_after_failure):
                 yield
+            if self._health.failure:
+                raise DssError(f"the worker has stopped, because {self._health.failure}")
         finally:
             running_workers.remove(self)
             self._is_running = False
@@ -305,12 +308,19 @@ class WorkerBase(Generic[C]):
             self._received = ()
             self._start_schedule = None
 
+    def _stop_after_failure(self, reason: str) -> None:
+        self._health.failure = reason
+        if not self._stop_requested:  # A second request would end the grace period.
+            self.stop()
+
     @contextmanager
     def _serving_health(self) -> Iterator[None]:
         address = self._options.health
         self._health = WorkerHealth(self._options, len(self.queues))
 
         def check() -> Health:
+            if self._health.failure:
+                return BROKEN
             return STOPPING if self._stop_requested else self._health.check()
 
         server = nullcontext() if address is None else closing(HealthServer(address, check))

@@ -1,7 +1,8 @@
 """Decides whether a worker is live and ready. `health_server.py` reports that over HTTP.
 
-A worker is *live* unless a restart is the cure: one of its event loops is blocked, or its child
-processes die while they start. An outage of the cluster, long tasks and a shutdown do not count.
+A worker is *live* unless a restart is the cure: one of its event loops is blocked, an essential
+background task has ended, or its child processes die while they start. An outage of the cluster,
+long tasks and a shutdown do not count.
 
 A worker is *ready* from when each of its processes has run its start hooks and reached its queues,
 until it is no longer live or starts to shut down.
@@ -19,6 +20,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from dss.base.tasks import supervised
 from dss.client.worker.options import WorkerOptions
 
 CHECK_INTERVAL_S: Final = 0.5
@@ -41,6 +43,7 @@ READY: Final = Health(True, True, "ready")
 STARTING: Final = Health(True, False, "starting, or waiting for the cluster")
 STOPPING: Final = Health(True, False, "shutting down")
 BLOCKED: Final = Health(False, False, "an event loop is blocked")
+BROKEN: Final = Health(False, False, "an essential background task has ended")
 CANNOT_START: Final = Health(False, False, "the child processes die while they start")
 
 
@@ -70,6 +73,7 @@ class ProcessHealth:
         checked_s = self._shared[_CHECKED_S]
         return checked_s > 0 and time.monotonic() - checked_s >= limit_s + CHECK_INTERVAL_S
 
+    @supervised
     def watch(self, loop: asyncio.AbstractEventLoop, ended: threading.Event) -> None:
         """Measure for how long `loop` is blocked, until `ended` is set. Call this in a thread."""
         responded = threading.Event()
@@ -116,6 +120,8 @@ class WorkerHealth:
         self.process = ProcessHealth()
         """The state of the calling process. A child replaces it with its own."""
         self.children: Callable[[], ChildrenState] | None = None
+        self.failure = ""
+        """Why an essential background task has ended, if one has."""
         self._queues = queues
         self._limit_s = options.lease_s
         self._is_probed = options.health is not None

@@ -19,6 +19,7 @@ from typing import Final
 
 from dss.base.errors import Invalid
 from dss.base.health_address import LIVE_PATH, READY_PATH, parse_health_address
+from dss.base.tasks import supervised
 from dss.client.forks import in_child
 from dss.client.worker.health import Health
 
@@ -75,6 +76,7 @@ class HealthServer:
     def _close_listener(self) -> None:
         self._listener.close()
 
+    @supervised
     def _serve(self) -> None:
         while True:
             events = self._selector.select(REQUEST_S / 5 if self._requests else None)

@@ -31,6 +31,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import DssError
+from dss.base.tasks import on_essential_failure, supervised
 from dss.client.errors import error_of
 from dss.client.forks import in_child
 from dss.client.queues.consumer import reason_of
@@ -114,6 +115,7 @@ class Parent:
             listening.cancel()
             _arm_kill_timer()
 
+    @supervised
     async def _listen(self, stopping: asyncio.Event, force_stop: ForcedStop) -> None:
         force_stop.reason = PARENT_ENDED
         with suppress(EOFError, OSError):
@@ -146,7 +148,7 @@ class _Child:
             signal.set_wakeup_fd(-1)  # the inherited descriptor belongs to the parent's event loop
             self._reaper.fork_child()
             parent = Parent(child_end, tables)
-            with stopped_by_signals(parent.stop_child):
+            with stopped_by_signals(parent.stop_child), on_essential_failure(parent.recycle):
                 try:
                     work(parent)
                 except Exception as error:

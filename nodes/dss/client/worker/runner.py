@@ -22,7 +22,7 @@ from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
 from dss.base.heartbeats import OutboxLag, Outcome, unknown_task_reason
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.base.task_formats import CANCELLED_REASON
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
@@ -201,6 +201,8 @@ class QueueRunner:
                 await self._end()
         if not receiving.cancelled():
             receiving.result()
+        elif not stopping.is_set():  # Returning would look like a graceful shutdown.
+            raise DssError(f"other code has cancelled the worker of queue {self._queue.name!r}")
 
     async def _prepare(self) -> None:
         """Create the queue if necessary, and increase its `max_deliveries` to allow all retries."""
@@ -720,6 +722,7 @@ class QueueRunner:
             self._outbox_lag(),
         )  # fmt: skip
 
+    @supervised
     async def _log_progress(self) -> None:
         logged = self._progress()
         while True:

@@ -32,6 +32,7 @@ from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import KIB
 from dss.base.names import fitting_key
+from dss.base.tasks import supervised
 from dss.client.cache.values import Entry
 from dss.client.client import Client
 from dss.client.errors import RETRYABLE
@@ -111,6 +112,7 @@ class Scheduler:
         self._last_message_id: str | None = None
         self._request = _request_of(schedule)
 
+    @supervised
     async def run(self) -> None:
         """Send each run when it is due, until cancelled. Several missed runs are sent as one."""
         name, cron = self._schedule.name, self._schedule.cron

@@ -26,7 +26,7 @@ import msgspec
 from dss.base.errors import DssError
 from dss.base.limits import HEARTBEAT_CHARS_MAX
 from dss.base.task_formats import CANCELLED_REASON
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.clock import clock_s
@@ -233,6 +233,7 @@ class LeaseKeeper:
             texts.setdefault(receipt.queue, []).append(receipt.text)
         return [(queue, texts[at]) for at, queue in enumerate(self._queues) if at in texts]
 
+    @supervised
     async def _keep(self) -> None:
         earlier: set[Receipt] = set()
         while True:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from dss.base.init_process import was_stop_requested
 from dss.client.worker.attempts import current_attempt
 
 _DEFAULTS: Final[dict[signal.Signals, Any]] = {
@@ -35,6 +36,8 @@ def stopped_by_signals(stop: Callable[[], None]) -> Iterator[None]:
             _previous_handlers[number] = signal.signal(number, _stop_all)
     _stops.append(stop)
     try:
+        if was_stop_requested():
+            stop()
         yield
     finally:
         if stop in _stops:  # a forked child has already reset its handlers

@@ -30,7 +30,7 @@ import msgspec
 from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Invalid
 from dss.base.ids import LOCK_GROUP, META_GROUP
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, essential
 from dss.server.config.nodes import NodeConfig
 from dss.server.consensus.host import Host
 from dss.server.consensus.seeding import Seeding
@@ -271,6 +271,7 @@ class Bootstrap:
             if self._seeding is not None:
                 await self._seeding.discard()
 
+    @essential
     async def _coordinate(self) -> None:
         """Bootstrap the cluster if necessary, then send the initial member list to all members."""
         retries = 0

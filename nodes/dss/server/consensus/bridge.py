@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from dss.base.tasks import supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.monitor import Monitor
 from dss.server.transport.reachability import (
@@ -52,6 +53,7 @@ class BridgeMonitor(Monitor):
         self._ping_timeout_ms = host.settings.election_min_ms
         serve_probes(host.links, self._ping_timeout_ms, can_lead)
 
+    @supervised
     async def _run(self) -> None:
         missed: dict[str, int] = {}
         while True:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import Unavailable
 from dss.base.levels import FULL_DISK_LEVEL
+from dss.base.tasks import essential
 from dss.server.common import internal_limits, node_problems
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.disk_policy import (
@@ -131,6 +132,7 @@ class DiskMonitor(Monitor):
         meter = self.meter
         return DiskSample(max(meter.sync_ms()[1], meter.running_ms()), meter.age_ms())
 
+    @essential
     async def _run(self) -> None:
         while not self._host.stopped:
             try:

@@ -14,7 +14,6 @@ while the nodes learn who leads, before it is routed again.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,6 +21,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid
+from dss.base.tasks import PeriodicTimer
 from dss.server.common.slow_links import extension_ms
 from dss.server.consensus.backlog import Backlog, Batch
 from dss.server.consensus.forward_messages import (
@@ -95,7 +95,7 @@ class Forwarder:
         self._outgoing: dict[int, _Outgoing] = {}
         self._next_id = 1
         self._backlog = Backlog(host, hold_ms)
-        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._sweep_timer = PeriodicTimer(self._sweep, lambda: SWEEP_EVERY_S, host.loop)
         self._closed = False
         self.forwarded = 0
         self._link_monitor = LinkMonitor(
@@ -194,8 +194,7 @@ class Forwarder:
             batch.sink,
             self._host.now_ms() + OUTGOING_MS_MAX,
         )
-        if self._sweep_timer is None:
-            self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
+        self._sweep_timer.start()
         self._link_monitor.watch(leader)
         self.forwarded += 1
         header = b"\xdd" + len(batch.rids).to_bytes(4, "big")
@@ -204,7 +203,6 @@ class Forwarder:
 
     def _sweep(self) -> None:
         """Fail forwarded Raft commands at their deadline, in case a response was lost."""
-        self._sweep_timer = None
         now_ms = self._host.now_ms()
         late = [
             forward_id
@@ -214,8 +212,8 @@ class Forwarder:
         for forward_id in late:
             self._fail_indeterminate(forward_id, "it did not respond in time")
             self._expire_blocked(forward_id)
-        if self._outgoing:
-            self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
+        if not self._outgoing:
+            self._sweep_timer.stop()
 
     def _may_be_in_transit(self, out: _Outgoing) -> bool:
         """Return True while a slow link may be carrying the batch, its entry or its responses."""
@@ -321,9 +319,7 @@ class Forwarder:
         """Fail the pending command batches and refuse new ones, because the node is stopping."""
         self._closed = True
         self._link_monitor.close()
-        if self._sweep_timer is not None:
-            self._sweep_timer.cancel()
-            self._sweep_timer = None
+        self._sweep_timer.stop()
         for forward_id in list(self._outgoing):
             self._fail_indeterminate(forward_id, f"{self._host.node_id} is stopping")
         self._outgoing.clear()  # The engine responds to the blocked requests.

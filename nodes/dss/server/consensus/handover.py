@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from dss.base.errors import Indeterminate, Unavailable
+from dss.base.tasks import supervised
 from dss.server.common import internal_limits, node_problems
 from dss.server.consensus.delay_meter import DelayMeter
 from dss.server.consensus.disk_monitor import DiskMonitor
@@ -86,6 +87,7 @@ class HandoverMonitor(Monitor):
             vitals=self._heartbeats.vitals(),
         )
 
+    @supervised
     async def _run(self) -> None:
         host = self._host
         while not host.stopped:

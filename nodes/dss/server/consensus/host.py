@@ -20,6 +20,7 @@ import msgspec
 
 from dss.base.errors import ConfigProblem, StorageFailed, Unavailable
 from dss.base.levels import FEATURE_LEVEL
+from dss.base.tasks import PeriodicTimer
 from dss.server.common import internal_limits
 from dss.server.consensus.call_sink import CallSink
 from dss.server.consensus.cycle_scheduler import CycleScheduler
@@ -182,7 +183,8 @@ class Host(GroupViews):
         self._shutdown = GracefulShutdown(self, links)
         links.on_raft(self._received)
         links.on_link(lambda node_id, up, reason: self.engine.link_changed(node_id, up))
-        self._reclaim_timer = self.loop.call_later(RECLAIM_EVERY_S, self._reclaim)
+        self._reclaim_timer = PeriodicTimer(self._reclaim, lambda: RECLAIM_EVERY_S, self.loop)
+        self._reclaim_timer.start()
 
     # --- engine hooks -------------------------------------------------------------------
 
@@ -400,8 +402,8 @@ class Host(GroupViews):
 
     def _reclaim(self) -> None:
         self._reclaim_space(early=False)
-        if not self._stopped:
-            self._reclaim_timer = self.loop.call_later(RECLAIM_EVERY_S, self._reclaim)
+        if self._stopped:
+            self._reclaim_timer.stop()
 
     def _reclaim_space(self, early: bool) -> None:
         if self._stopped:
@@ -441,7 +443,7 @@ class Host(GroupViews):
         """Shut down gracefully, fail the remaining requests, and close the WAL."""
         await self.drain()
         failed, self._stopped = self._stopped, True
-        self._reclaim_timer.cancel()
+        self._reclaim_timer.stop()
         if self._timer is not None:
             self._timer.cancel()
         # Polling is acceptable here: it happens once per process, and only until the running disk

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import NoQuorum
+from dss.base.tasks import supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.monitor import Monitor
 from dss.server.transport.reachability import probe_reachable
@@ -68,6 +69,7 @@ class IsolationMonitor(Monitor):
                 return
             await asyncio.sleep(self._interval_s)
 
+    @supervised
     async def _run(self) -> None:
         await self._await_first_contact()
         missed = 0

@@ -5,10 +5,10 @@ A group's feature level decides which commands and behaviours of newer releases 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from dss.base.tasks import PeriodicTimer
 from dss.server.core.raft.messages import Member
 from dss.server.engine.levels import target_level
 
@@ -31,7 +31,7 @@ class LevelUpgrader:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._check, lambda: POLL_INTERVAL_S, host.loop)
         self._under_way: dict[int, None] = {}
         self._is_stopped = False
 
@@ -41,26 +41,27 @@ class LevelUpgrader:
 
     async def stop(self) -> None:
         self._is_stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
 
     def readiness(self) -> str | None:
         return None
 
     def _schedule(self) -> None:
-        if self._timer is None and not self._is_stopped:
-            self._timer = self._host.loop.call_later(POLL_INTERVAL_S, self._check)
+        if not self._is_stopped:
+            self._timer.start()
 
     def _check(self) -> None:
-        self._timer = None
         own = self._host.engine.feature_level
+        is_behind = False
         for gid, group in self._host.engine.groups.items():
             # A leader's level never falls, so other groups can wait for the next change of role.
             if group.level < own and self._host.is_leader(gid):
-                self._schedule()
+                is_behind = True
                 level = target_level(group, own, self._supports)
                 if level and gid not in self._under_way:
                     self._raise(gid, level)
+        if not is_behind:
+            self._timer.stop()
 
     def _raise(self, gid: int, level: int) -> None:
         self._under_way[gid] = None

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import Indeterminate, Unavailable
+from dss.base.tasks import PeriodicTimer
 from dss.server.transport.links import Links
 from dss.server.transport.ports import Peer
 from dss.server.transport.reachability import ECHO
@@ -70,7 +71,9 @@ class LinkMonitor:
         self._on_change = on_change
         self._watched: dict[str, _PeerState] = {}
         self._unreachable: dict[str, None] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(
+            self._check, lambda: self._allowed_ms / CHECKS / 1000, self._loop
+        )
         links.on_call(ECHO, _echo)
 
     def is_reachable(self, node_id: str) -> bool:
@@ -84,8 +87,7 @@ class LinkMonitor:
         self._watched[node_id] = _PeerState()
         if node_id in self._unreachable:
             self._send_ping(node_id)  # Ping immediately, to notice a recovery as early as possible.
-        if self._timer is None:
-            self._arm()
+        self._timer.start()
 
     def link_changed(self, node_id: str) -> None:
         """Forget the ping results for `node_id`, because its link went down or has just come up."""
@@ -93,15 +95,9 @@ class LinkMonitor:
         self._unreachable.pop(node_id, None)
 
     def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _arm(self) -> None:
-        self._timer = self._loop.call_later(self._allowed_ms / CHECKS / 1000, self._check)
+        self._timer.stop()
 
     def _check(self) -> None:
-        self._timer = None
         for node_id, state in list(self._watched.items()):
             if state.ping is None:
                 if self._awaits_response(node_id):
@@ -122,8 +118,8 @@ class LinkMonitor:
                     self._allowed_ms,
                 )
                 self._on_change(node_id, False)
-        if self._watched and self._timer is None:
-            self._arm()
+        if not self._watched:
+            self._timer.stop()
 
     def _send_ping(self, node_id: str) -> None:
         state = self._watched[node_id]

@@ -8,7 +8,7 @@ from typing import Final
 
 from dss.base.errors import DssError
 from dss.base.ids import META_GROUP
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.host import Host
 from dss.server.consensus.members import RaftMembers
@@ -24,6 +24,7 @@ class Readmission(BackgroundService):
         super().__init__()
         self._host, self._members = host, members
 
+    @supervised
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(aligned_delay_s(INTERVAL_S))

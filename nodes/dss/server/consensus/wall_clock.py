@@ -19,6 +19,7 @@ from statistics import median_low
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dss.base.levels import TIMERS_LEVEL
+from dss.base.tasks import supervised
 from dss.server.common.internal_limits import CLOCK_SKEW_MS_MAX
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.monitor import Monitor
@@ -88,6 +89,7 @@ class WallClock(Monitor):
             self._host.loop.call_soon(self._request_all)
         return self._agreed_ms
 
+    @supervised
     async def _run(self) -> None:
         while True:
             self._request_all()

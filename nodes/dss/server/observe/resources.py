@@ -22,7 +22,7 @@ import msgspec
 
 from dss.base.errors import Overloaded
 from dss.base.limits import LOG_BUDGET_BYTES_MAX, MIB
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.internal_limits import NODE_BASE_BYTES
 from dss.server.common.periodic import aligned_delay_s
 
@@ -230,6 +230,7 @@ class ResourceMonitor(BackgroundService):
         self._sample()
         await super().start()
 
+    @supervised
     async def _run(self) -> None:
         resources = self.resources
         while True:

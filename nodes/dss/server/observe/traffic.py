@@ -6,7 +6,6 @@ their increase in a ring buffer.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -14,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from dss.base.tasks import PeriodicTimer
 from dss.server.common.internal_limits import TRAFFIC_SAMPLES_MAX, TRAFFIC_STEP_MS
 from dss.server.observe.metrics import SECONDS_BUCKETS, Counter, Histogram, Registry
 
@@ -83,7 +83,7 @@ class Traffic:
         self._http: list[tuple[Histogram, int, bool]] = []
         self._samples: deque[TrafficSample] = deque(maxlen=TRAFFIC_SAMPLES_MAX)
         self._previous = self._totals()
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._on_timer, self._until_next_step_s)
 
     def include(self, histogram: Histogram, status: int, *, timed: bool) -> None:
         """Count the HTTP requests in `histogram`, which all ended with `status`, as client traffic.
@@ -126,22 +126,19 @@ class Traffic:
         return [requests, errors, *buckets]
 
     async def start(self) -> None:
-        self._schedule()
+        self._timer.start()
 
     async def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
 
     def readiness(self) -> str | None:
         return None
 
-    def _schedule(self) -> None:
-        delay_s = (_last_step_ms() + TRAFFIC_STEP_MS) / 1_000 - time.time()
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+    def _until_next_step_s(self) -> float:
+        return (_last_step_ms() + TRAFFIC_STEP_MS) / 1_000 - time.time()
 
     def _on_timer(self) -> None:
         self.sample(_last_step_ms())
-        self._schedule()
 
 
 def _last_step_ms() -> int:

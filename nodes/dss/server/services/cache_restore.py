@@ -18,7 +18,7 @@ from typing import Final
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.limits import BACKUP_IDLE_MS_MAX
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.metadata.commands import Sync
 from dss.server.core.metadata.machine import MetaMachine
@@ -53,6 +53,7 @@ class CacheRestore(BackgroundService):
         self._failures = 0
         self.is_pending = True
 
+    @supervised
     async def _run(self) -> None:
         seed, manifest = self._seed, self._seed.manifest
         while self._sent < len(manifest.cache) and not self._is_obsolete():

@@ -26,7 +26,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.lineage import STARTS_MAX, is_reverted, precedes
 from dss.server.core.metadata.commands import MEMBERS_MAX
@@ -274,7 +274,10 @@ class Installation(BackgroundService):
             write_lineage(self._path, saved)
             self._durable = saved
 
+    @supervised
     async def _run(self) -> None:
+        if self._saved != self._durable:  # An error may have interrupted a save.
+            self._is_dirty.set()
         while True:
             await self._is_dirty.wait()
             self._is_dirty.clear()

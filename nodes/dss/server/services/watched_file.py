@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from dss.base.errors import ConfigProblem
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.internal_limits import SETTING_FILE_BYTES_MAX, SETTING_FILE_POLL_S
 
 EMPTY_POLLS: Final = 3
@@ -68,6 +68,7 @@ class WatchedFile(BackgroundService):
         """True if the file is invalid or unreadable, so that the previous value is in use."""
         return self._is_rejected or bool(self._problem)
 
+    @supervised
     async def _run(self) -> None:
         while True:
             try:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from time import perf_counter_ns
 from typing import Final
 
+from dss.base.tasks import supervised
 from dss.server.common.internal_limits import DISK_CHECK_MS
 from dss.server.storage.files import OsFile, OsFiles
 from dss.server.storage.wal import Wal
@@ -74,6 +75,7 @@ class DiskMeter:
         low_ns, high_ns = sorted((sorted(durations)[SAMPLES // 2], durations[-1]))
         return low_ns // 1_000_000, high_ns // 1_000_000
 
+    @supervised
     def _run(self) -> None:
         wal, syncs = self._wal, self._wal.syncs
         with contextlib.ExitStack() as stack:

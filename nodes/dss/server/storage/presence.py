@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from dss.base.errors import ConfigProblem
+from dss.base.tasks import supervised
 from dss.server.storage import durable_mark
 from dss.server.storage.advice import IF_LOST
 from dss.server.storage.identity import IDENTITY_NAME
@@ -61,6 +62,7 @@ class Presence:
     def readiness(self) -> str | None:
         return None
 
+    @supervised
     def _run(self, loop: asyncio.AbstractEventLoop) -> None:
         part = None
         while part is None and not self._stopped.wait(CHECK_INTERVAL_S):

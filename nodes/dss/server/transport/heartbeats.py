@@ -10,7 +10,6 @@ the packet of another message. Other roles get every second one, unless the prob
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections import deque
@@ -21,6 +20,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from dss.base.levels import LINK_WINDOWS_LEVEL, TIMERS_LEVEL
+from dss.base.tasks import PeriodicTimer
 from dss.server.common.internal_limits import CLOCK_SKEW_MS_MAX
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.transport.links import Links
@@ -135,17 +135,17 @@ class Heartbeats:
         self._reported: list[str] = []
         self._were_late: deque[bool] = deque(maxlen=LATE_HEARTBEATS[1])
         self._due_s = math.inf
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._on_timer, self._next_heartbeat_s)
         links.on_cast(HEALTH, self._on_heartbeat)
         links.on_cast(COMPACT_HEALTH, self._on_heartbeat)
         links.on_link(self._on_link)
 
     async def start(self) -> None:
         self._on_timer()
+        self._timer.start()
 
     async def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
 
     def readiness(self) -> str | None:
         return None
@@ -218,12 +218,13 @@ class Heartbeats:
         interval_s = OTHER_ROLES_S[self._links.identity.node_id > node_id]
         return self._links.loop.time() - self._sent_s.get(node_id, -math.inf) >= interval_s
 
-    def _on_timer(self) -> None:
-        now_s = self._links.loop.time()
-        self._were_late.append(now_s - self._due_s >= LATE_S)
+    def _next_heartbeat_s(self) -> float:
         delay_s = aligned_delay_s(NODE_HEARTBEAT_MS / 1_000)
-        self._due_s = now_s + delay_s
-        self._timer = self._links.loop.call_later(delay_s, self._on_timer)
+        self._due_s = self._links.loop.time() + delay_s
+        return delay_s
+
+    def _on_timer(self) -> None:
+        self._were_late.append(self._links.loop.time() - self._due_s >= LATE_S)
         self._close_silent_links()
         self._check_clock()
         before, self._reported = self._reported, self._problems()
@@ -268,5 +269,5 @@ class Heartbeats:
         self._senders.pop(node_id, None)
         self._silence.pop(node_id, None)
         self._sent_s.pop(node_id, None)
-        if up and self._timer is not None:
+        if up and self._timer.is_running:
             self.send([node_id])  # A peer of 0.2.0 notices silence only after a first heartbeat.

@@ -21,7 +21,7 @@ from typing import Any, Final
 from dss.base.backoff import Backoff
 from dss.base.errors import DssError
 from dss.base.limits import PEER_HANDSHAKES_MAX
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.config.nodes import NodeSpec
 from dss.server.pki.names import Names, identity_problem
 from dss.server.transport.accept import (
@@ -219,6 +219,7 @@ class Links:
                     raise
         return await dial(peer, link_factory)
 
+    @supervised
     async def _keep_dialing(self, node_id: str) -> None:
         """Dial a peer whenever its link is down, with exponential backoff.
 
@@ -246,6 +247,7 @@ class Links:
             await asyncio.sleep(REDIAL.delay_s(retries) * (0.5 + random.random()))  # noqa: S311
             retries += 1
 
+    @supervised
     async def _dial_as_fallback(self, node_id: str) -> None:
         """Dial a peer with a higher id whenever that peer has not established the link itself."""
         while True:

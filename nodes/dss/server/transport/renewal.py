@@ -11,14 +11,13 @@ requests one.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dss.base.tasks import TaskSet
+from dss.base.tasks import PeriodicTimer, TaskSet
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.transport.link import Link, describe_error
 
@@ -42,18 +41,16 @@ class Renewals:
 
     def __init__(self, links: Links) -> None:
         self._links = links
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._check, lambda: aligned_delay_s(CHECK_INTERVAL_S))
         self._dials = TaskSet()
         self._overlap_ends_s = 0.0
         links.on_cast(RENEW, lambda peer, _: self._renew(peer.node_id, upgrade_only=False))
 
     def start(self) -> None:
-        self._timer = self._links.loop.call_later(aligned_delay_s(CHECK_INTERVAL_S), self._check)
+        self._timer.start()
 
     async def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._timer.stop()
         await self._dials.stop()
 
     def use_secret(self, secret: bytes) -> bool:
@@ -70,7 +67,6 @@ class Renewals:
         return True
 
     def _check(self) -> None:
-        self.start()
         links = self._links
         self._end_overlap()
         for node_id, link in list(links.up.items()):
@@ -133,7 +129,7 @@ class Renewals:
         old = self._links.up.get(node_id)
         if old is None or old.predecessor is not None or self._dials.is_running(node_id):
             return
-        if node_id not in self._links.known or self._timer is None:
+        if node_id not in self._links.known or not self._timer.is_running:
             return
         may_be_plain = old.tls_context is None and not upgrade_only
         self._dials.spawn(self._dial(old, may_be_plain), node_id)

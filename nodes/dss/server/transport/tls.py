@@ -7,10 +7,9 @@ import logging
 from functools import partial
 
 from dss.base.errors import ConfigProblem
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.internal_limits import SETTING_FILE_POLL_S
 from dss.server.config.nodes import NodeConfig
-from dss.server.observe.logs import log_unexpected
 
 log = logging.getLogger("dss.transport")
 
@@ -61,10 +60,8 @@ class Tls(BackgroundService):
                 log.error("%s The node keeps its previous certificate.", problem.message)
             self.problem = problem.message
 
+    @supervised
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(SETTING_FILE_POLL_S)
-            try:
-                await asyncio.to_thread(self.reload)
-            except Exception as error:  # a later renewal must still be loaded
-                log_unexpected(log, "reloading the certificates", error)
+            await asyncio.to_thread(self.reload)

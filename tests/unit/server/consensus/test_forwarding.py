@@ -281,7 +281,7 @@ def test_leader_never_responds__indeterminate_at_the_deadline(monkeypatch):
         world.submit(1)
         await asyncio.sleep(0.08)
         assert world.sink.statuses == {1: 504}
-        assert world.forwarder._sweep_timer is None
+        assert not world.forwarder._sweep_timer.is_running
 
     run_with_world(scenario)
 
@@ -590,7 +590,7 @@ def test_no_response_is_awaited__no_ping_is_sent():
         world.respond("l", forward.forward_id, (1, 200, "a"))
         await asyncio.sleep(2 * HOLD_MS / 1000)
         assert not world.links.echoes
-        assert world.forwarder._link_monitor._timer is None
+        assert not world.forwarder._link_monitor._timer.is_running
 
     run_with_world(scenario)
 

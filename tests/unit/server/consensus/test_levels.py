@@ -133,12 +133,12 @@ def test_leadership_moves_before_the_upgrade__the_new_leader_raises_and_all_stop
             await until(lambda: world.leader)
             first = world.leader.name
             second = "n2" if first == "n1" else "n1"
-            await until(lambda: sum(each._timer is not None for each in world.upgraders) <= 1)
+            await until(lambda: sum(each._timer.is_running for each in world.upgraders) <= 1)
             world.leader.host.transfer(GROUP, second)
             await until(lambda: world.members[second].host.is_leader(GROUP))
             await restarted(world, "n3", 2)
             await until(lambda: levels_of(world) == [2, 2, 2])
-            await until(lambda: all(each._timer is None for each in world.upgraders))
+            await until(lambda: not any(each._timer.is_running for each in world.upgraders))
 
     asyncio.run(scenario())
 

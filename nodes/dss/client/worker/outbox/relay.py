@@ -21,7 +21,7 @@ from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Forbidden
 from dss.base.heartbeats import OutboxLag
 from dss.base.names import fitting_key
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.errors import Closed, LockTimeout
@@ -154,6 +154,7 @@ class Relay:
                 self._backlog = Backlog()
             self._wake.set()
 
+    @supervised
     async def _campaign(self) -> None:
         name = self._lock_name()
         wait_s = 0.0  # A request without a wait soon shows whether the lock nodes respond.
@@ -339,6 +340,7 @@ class Relay:
 
     # --- the backlog ------------------------------------------------------------------------
 
+    @supervised
     async def _survey(self) -> None:
         """Count the pending rows, while there may be any. An idle relay adds no query."""
         while True:
@@ -383,14 +385,10 @@ class Relays:
             for outbox in outboxes
         ]
 
+    @supervised
     async def _run(self, outbox: OutboxBase, client: Client) -> None:
-        while True:
-            try:
-                self._relays[outbox] = Relay(outbox, client)
-                await self._relays[outbox].run()
-            except Exception as error:
-                _log.error("an outbox is not relayed: %s", reason_of(error))
-            await asyncio.sleep(LOG_S)
+        self._relays[outbox] = Relay(outbox, client)
+        await self._relays[outbox].run()
 
     def lag(self) -> OutboxLag | None:
         """Return the state of all relays for a heartbeat, or None if the worker has no outbox."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from typing import Final
 
+from dss.base.tasks import PeriodicTimer
 from dss.server.api.common.auth import NO_TOKENS, Guard
 from dss.server.common.internal_limits import SETTING_FILE_POLL_S
 from dss.server.config.config import parse_watched
@@ -38,7 +38,7 @@ class TokenMonitor:
             "AUTH_TOKENS", path, guard.replace,
             parse=self._parse, on_empty=lambda: guard.replace(()), poll_s=poll_s,
         )  # fmt: skip
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._check_expiry, lambda: EXPIRY_POLL_S)
         self._is_locked_out = False
         registry.gauge(
             "dss_auth_tokens",
@@ -58,12 +58,12 @@ class TokenMonitor:
 
     async def start(self) -> None:
         self._check_expiry()
+        self._timer.start()
         if self._path:
             await self._file.start()
 
     async def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
         await self._file.stop()
 
     def readiness(self) -> str | None:
@@ -78,7 +78,6 @@ class TokenMonitor:
         return () if is_empty_list(text) else parse_watched("AUTH_TOKENS", self._path, text)
 
     def _check_expiry(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(EXPIRY_POLL_S, self._check_expiry)
         self.guard.close_expired()
         was_locked_out, self._is_locked_out = self._is_locked_out, not self.guard.valid_tokens()
         if self._is_locked_out and not was_locked_out:

@@ -24,6 +24,7 @@ import msgspec
 
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import KIB
+from dss.base.tasks import supervised
 from dss.server.api.common.problem import PROBLEM_TYPE, problem_response
 from dss.server.api.http_server.connections import Site
 from dss.server.common.internal_limits import DISK_CHECK_MS, DISK_STALL_MS
@@ -77,6 +78,7 @@ class DiskWatchdog:
     def stop(self) -> None:
         self._stopped.set()
 
+    @supervised
     def _run(self) -> None:
         monitor = self._monitor
         while not self._stopped.wait(self._sleep_s()):

@@ -11,7 +11,7 @@ from typing import Final
 from redis.asyncio import Connection
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Pipeline
 from dss.server.backing_store.redis.server import Address, RedisServer
 from dss.server.config.memory_url import Credentials, RedisLocation
@@ -97,6 +97,7 @@ class SentinelServer(RedisServer):
             raise
         return connection
 
+    @supervised
     async def _watch(self, sentinel: Address) -> None:
         while True:
             try:

@@ -24,6 +24,7 @@ from typing import Any, Final
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
+from dss.base.tasks import essential
 from dss.server.backing_store import batching
 from dss.server.backing_store.batching import Operation, OperationQueue
 from dss.server.backing_store.ports import MarkHolder, StoreFull, Usage
@@ -180,6 +181,7 @@ class SqliteStore(OperationQueue):
 
     # --- on the thread ----------------------------------------------------------------------
 
+    @essential
     def _run(self) -> None:
         while True:
             try:

@@ -27,6 +27,7 @@ from typing import Final
 from dss.base.errors import Overloaded
 from dss.base.limits import ADMISSION_WAIT_MS_MAX, SHED_WAIT_MS
 from dss.base.overload import ABANDONED_REASON, MEMORY_REASON, SHED_REASON
+from dss.base.tasks import PeriodicTimer
 from dss.server.common.internal_limits import REQUESTS_BYTES_MAX, SMALL_REQUEST_BYTES
 from dss.server.observe.metrics import Registry
 from dss.server.services.admission.flows import Flow, Job
@@ -125,6 +126,9 @@ class AdmissionControl:
         self._stalled_ticks, self._calm_intervals = 0, CALM_INTERVALS
         self._is_scheduled = self._is_watching = self._has_drained = False
         self._interval_s = 0.0
+        self._timer = PeriodicTimer(self._tick, self._begin_tick)
+        self._tick_began_s = 0.0
+        self._tick_began_cpu_s = 0.0
         self._register(registry or Registry())
 
     # --- jobs ---------------------------------------------------------------------------------
@@ -319,16 +323,19 @@ class AdmissionControl:
             self._is_watching, self._started, self._dropped = True, 0, 0
             self.free_passes = 0
             self._interval_s = asyncio.get_running_loop().time()
-            self._set_timer()
+            self._timer.start()
 
-    def _set_timer(self) -> None:
-        loop = asyncio.get_running_loop()
-        loop.call_later(TICK_S, self._tick, loop.time(), self._cpu_s())
+    def _begin_tick(self) -> float:
+        """Start measuring the time until the next tick, and return its nominal length."""
+        self._tick_began_s = asyncio.get_running_loop().time()
+        self._tick_began_cpu_s = self._cpu_s()
+        return TICK_S
 
-    def _tick(self, since_s: float, cpu_s: float) -> None:
+    def _tick(self) -> None:
         now_s, memory = asyncio.get_running_loop().time(), self.memory
         # A process at its container's CPU limit uses little CPU time, but its timers are late.
-        self._age_jobs(now_s, busy_s=self._cpu_s() - cpu_s + now_s - since_s - TICK_S)
+        late_s = now_s - self._tick_began_s - TICK_S
+        self._age_jobs(now_s, busy_s=self._cpu_s() - self._tick_began_cpu_s + late_s)
         if now_s - self._interval_s >= INTERVAL_S:
             self._end_interval(now_s)
         if self.overload.is_shedding:
@@ -343,9 +350,8 @@ class AdmissionControl:
         if self._ready:
             self._schedule()
         is_calm = self._calm_intervals >= CALM_INTERVALS and not self.overload.is_shedding
-        if self._listed or memory.needs_watching or not is_calm:
-            self._set_timer()
-        else:
+        if is_calm and not self._listed and not memory.needs_watching:
+            self._timer.stop()
             self._is_watching, self._window, self._quota = False, WINDOW_INITIAL, QUOTA_INITIAL
 
     def _age_jobs(self, now_s: float, busy_s: float) -> None:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from dss.base import limits
 from dss.base.errors import DssError, Unavailable
 from dss.base.slots import SLOTS
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, essential
 from dss.server.backing_store.batching import unix_ms
 from dss.server.backing_store.ports import (
     BackingStore,
@@ -152,6 +152,7 @@ class BackingStoreDriver:
             assert kind is AcquireSlots, effect
             self._tasks.spawn(self._acquire_slots(), "cache-acquire-slots")
 
+    @essential
     async def _acquire_slots(self) -> None:
         """Acquire ownership of this node's hash slots in the backing store, retrying until done."""
         slots, must_wait = self._slots_of(self._node_id), False
@@ -228,6 +229,7 @@ class BackingStoreDriver:
     def _slots_of(self, home: str) -> list[int]:
         return self._slots.get(home, [])
 
+    @essential
     async def _take_over_slots(self, effect: TakeOverSlots) -> None:
         """Take over the hash slots of a cache node that is shutting down or has failed."""
         home, owner, slots = effect.home, effect.owner, self._slots_of(effect.home)

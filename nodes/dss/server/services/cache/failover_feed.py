@@ -8,7 +8,7 @@ from typing import Final
 
 from dss.base.errors import DssError
 from dss.base.levels import CACHE_LEASES_LEVEL
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.node_problems import STORE_UNREACHABLE
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.mesi.effects import LeasesRecorded, StoreOutage
@@ -40,6 +40,7 @@ class FailoverFeed(BackgroundService):
         self._problems_of, self._installation = problems_of, installation
         self._recorded_for = ""
 
+    @supervised
     async def _run(self) -> None:
         cache, reported = self._cache, ("", StoreOutage(()))
         while True:

@@ -26,7 +26,7 @@ from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
 from dss.base.limits import MIB
 from dss.base.slots import slot_of
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, essential, supervised
 from dss.server.backing_store.ports import BackingStore
 from dss.server.common import internal_limits
 from dss.server.common.periodic import aligned_delay_s
@@ -233,6 +233,7 @@ class CacheProcess:
         if self._level >= CACHE_HAND_OVER_LEVEL:
             self._tasks.spawn(self._refresh_slots(), "cache-refresh-slots")
 
+    @supervised
     async def _refresh_slots(self) -> None:
         """Periodically restore lost records that name this node as the owner of its hash slots.
 
@@ -249,6 +250,7 @@ class CacheProcess:
             if serving and has_lease and not self.core.directory.unavailable_reason(now_ms):
                 await self._store_driver.refresh_next_slots(self.core.handover.replaced_homes)
 
+    @supervised
     async def _start_when_agreed(self) -> None:
         """Wait until all cache nodes have the same peer list, and then start serving.
 
@@ -325,6 +327,7 @@ class CacheProcess:
         self._complete_all(INTERRUPTED)
         await self.memory.stop()
 
+    @essential
     async def _recover_from_failover(self) -> None:
         """Recover after another process has taken over this node's keys in the backing store.
 
@@ -386,6 +389,7 @@ class CacheProcess:
             self._restart_task.cancel()
         self._restart_task = self._tasks.spawn(self._reconfigure(nodes), "cache-reconfigure")
 
+    @essential
     async def _reconfigure(self, nodes: Collection[str]) -> None:
         log.info("the cache nodes are now %s: restarting the cache", ", ".join(sorted(nodes)))
         await self._hand_over_keys()
@@ -393,6 +397,7 @@ class CacheProcess:
         await self._drain()
         await self._restart(nodes)
 
+    @essential
     async def _restart(self, nodes: Collection[str] | None = None) -> None:
         """Replace the coherence state machine with an empty one, as if the process had restarted.
 
@@ -649,6 +654,7 @@ class CacheProcess:
         delay_s = max(1, due_ms - now_ms) / 1000
         self._timer = self._loop.call_later(delay_s, self._on_timer)
 
+    @essential
     def _on_timer(self) -> None:
         """Run a cycle if a deadline has passed. Otherwise just wait for the next deadline."""
         self._timer = None

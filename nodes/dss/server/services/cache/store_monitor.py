@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dss.base.errors import Unavailable
+from dss.base.tasks import PeriodicTimer
 from dss.server.backing_store.ports import BackingStore, Owner, Usage
 from dss.server.common.node_problems import (
     MESSAGES,
@@ -94,14 +95,14 @@ class StoreMonitor:
         self._logged: set[str] = set()
         self._has_responded = self._is_nearly_full = False
         self._is_isolated = self._is_probing = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._check, lambda: aligned_delay_s(CHECK_INTERVAL_S))
 
     async def start(self) -> None:
         self._check()
+        self._timer.start()
 
     async def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
 
     def readiness(self) -> str | None:
         return ISOLATED if self._is_isolated else None
@@ -158,8 +159,6 @@ class StoreMonitor:
         return None if pair is None else pair.status()
 
     def _check(self) -> None:
-        delay_s = aligned_delay_s(CHECK_INTERVAL_S)
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)
         self._missed_checks = 0 if self._memory.is_transferring() else self._missed_checks + 1
         self._checks_until_usage -= 1
         if not self._is_probing:

@@ -11,7 +11,7 @@ from typing import Final
 
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.base.levels import INSTALLATION_LEVEL
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.backing_store.challenge import check_stopped
 from dss.server.backing_store.tenancy import EMPTY, OLDER, UNMARKED
 from dss.server.common.periodic import aligned_delay_s
@@ -125,6 +125,7 @@ class StoreOwner(BackgroundService):
         self._eager_until_s = time.monotonic() + BOOTSTRAP_S
         self._link_changed.set()
 
+    @supervised
     async def _run(self) -> None:
         while True:
             self._link_changed.clear()

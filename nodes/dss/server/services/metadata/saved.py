@@ -24,7 +24,7 @@ from typing import Final
 
 from dss.base.errors import ConfigProblem
 from dss.base.levels import INSTALLATION_LEVEL
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.metadata.commands import Sync
 from dss.server.services.installation import Installation
@@ -72,6 +72,7 @@ class SavedMetadata(BackgroundService):
         NEWER_COPY.serve(self._transport, lambda _, version: self._newer_than(version))
         await super().start()
 
+    @supervised
     async def _run(self) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(REGISTRATION_WAIT_S):
@@ -80,7 +81,8 @@ class SavedMetadata(BackgroundService):
             log.info("no quorum of lock nodes responds: looking for a saved copy of the metadata")
             await self._use_newest(self._saved)
         self._saved = None
-        self._tasks.spawn(self._follow_peers())
+        if not self._tasks.is_running("follow-peers"):
+            self._tasks.spawn(self._follow_peers(), "follow-peers")
         if await self._is_reverted():
             problem = ConfigProblem(
                 f"this node has version {self._view.version} of the metadata, which the lock nodes "
@@ -108,6 +110,7 @@ class SavedMetadata(BackgroundService):
             await asyncio.sleep(EXCHANGE_INTERVAL_S)
         return False
 
+    @supervised
     async def _follow_peers(self) -> None:
         while True:
             await asyncio.sleep(aligned_delay_s(EXCHANGE_INTERVAL_S))
@@ -152,6 +155,7 @@ class SavedMetadata(BackgroundService):
             copy = self._saved
         return copy if copy.state.version > version else None
 
+    @supervised
     async def _keep_saving(self) -> None:
         while True:
             self._changed.clear()

@@ -19,7 +19,7 @@ import msgspec
 
 from dss.base.errors import Invalid, NoQuorum, Unavailable
 from dss.base.ids import META_GROUP
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.machine import join_items
@@ -315,6 +315,7 @@ class MetadataService:
         leader = self._consensus.leader_of(META_GROUP)
         return leader == self._config.node_id or bool(leader and self._transport.peer(leader))
 
+    @supervised
     async def _announce_loop(self) -> None:
         """Keep this node's address in the metadata, and remove nodes that have long been absent.
 

@@ -17,7 +17,7 @@ import msgspec
 
 from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem, DssError, Unavailable
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.metadata.commands import (
     Address,
@@ -252,6 +252,7 @@ class MetadataView:
             async with asyncio.timeout(RETRY.delay_s(retries)):
                 await self._link_up.wait()
 
+    @supervised
     async def _register(self) -> None:
         """Register with the lock nodes, and again if the metadata lacks this node's address."""
         retries = 0
@@ -305,6 +306,7 @@ class MetadataView:
         while me not in ((m.node_id, m.incarnation) for m in self.state.members):  # noqa: ASYNC110
             await asyncio.sleep(RETRY.max_s)
 
+    @supervised
     async def _follow(self) -> None:
         retries = 0
         number = 0

@@ -32,7 +32,7 @@ from typing import Final
 import msgspec
 
 from dss.base.limits import DISK_RESERVE_BYTES, KIB, MIB
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.common.internal_limits import (
     DISK_RESERVE_DIVISOR,
     NODE_BASE_BYTES,
@@ -214,6 +214,7 @@ class Capacity:
         capacity = max(capacity - min(self._unexplained_history), min(capacity, used), MIB)
         return Usage(max(used, capacity - (limit - requests - resident)), capacity)
 
+    @supervised
     async def _report(self) -> None:
         while True:
             own = self.own()
@@ -224,6 +225,7 @@ class Capacity:
                     self._transport.cast(node, REPORT, _encode(own))
             await asyncio.sleep(aligned_delay_s(REPORT_EVERY_S))
 
+    @supervised
     async def _housekeep(self) -> None:
         """Periodically free unused memory, and find the queues that use the most memory and disk.
 

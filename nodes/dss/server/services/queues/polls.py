@@ -21,6 +21,7 @@ import msgspec
 
 from dss.base.errors import Overloaded, Unavailable
 from dss.base.limits import LONG_POLLS_MAX
+from dss.base.tasks import PeriodicTimer
 from dss.server.transport.ports import Peer, Transport
 
 INTEREST: Final = "queue.interest"
@@ -118,7 +119,7 @@ class Polls:
         """For each queue, the other nodes that have long polls waiting for it, each with the
         event-loop time at which that subscription expires.
         """
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._recheck, lambda: RECHECK_INTERVAL_S)
         self._hint_listener: Callable[[str, str], None] | None = None
 
     def on_hint(self, listener: Callable[[str, str], None]) -> None:
@@ -149,8 +150,7 @@ class Polls:
     def stop(self) -> None:
         """End all long polls, including later ones. One that is leasing messages returns them."""
         self._is_stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.stop()
         for polls in self._polls.values():
             for poll in polls:
                 poll.wake()
@@ -185,8 +185,7 @@ class Polls:
         if loop.time() - self._announced_s.get(queue, -INTEREST_REFRESH_S) >= INTEREST_REFRESH_S:
             self._announced_s[queue] = loop.time()
             self._announce(queue, self.others())
-        if self._timer is None:
-            self._timer = loop.call_later(RECHECK_INTERVAL_S, self._recheck)
+        self._timer.start()
         return poll
 
     def end(self, queue: str, poll: Poll) -> None:
@@ -202,7 +201,6 @@ class Polls:
             self._transport.cast(node, INTEREST, body)
 
     def _recheck(self) -> None:
-        self._timer = None
         for queue, polls in list(self._polls.items()):
             self._wake(queue, 1, None)
             for poll in polls:
@@ -215,9 +213,8 @@ class Polls:
             if now_s - announced_s > INTEREST_TTL_S
         ]:
             del self._announced_s[queue]
-        if self._polls:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(RECHECK_INTERVAL_S, self._recheck)
+        if not self._polls:
+            self._timer.stop()
 
     def _wake(self, queue: str, count: int, hinted: str | None) -> int:
         """Wake up to `count` long polls of `queue` in FIFO order, and return how many were woken.

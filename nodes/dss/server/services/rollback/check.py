@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP, META_GROUP
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.engine.ports import Consensus
 from dss.server.services.installation import Installation
 from dss.server.services.rollback.witness import Rollback, Witness
@@ -106,14 +106,20 @@ class RollbackCheck(BackgroundService):
         groups = (group for group in self._host.joined_groups() if group != META_GROUP)
         return {group: self._host.machine(group).last_token for group in groups}
 
-    async def _run(self) -> None:
+    async def start(self) -> None:
+        await super().start()
         self._tasks.spawn(self._examine_evidence())
+
+    @supervised
+    async def _run(self) -> None:
         has_applied = self._host.has_applied
         while True:
             await has_applied.wait()
-            has_applied.clear()
-            await asyncio.sleep(ANNOUNCE_INTERVAL_S if self.announce() else SCAN_INTERVAL_S)
+            has_news = self.announce()
+            has_applied.clear()  # Only now, so that an announcement that fails is retried.
+            await asyncio.sleep(ANNOUNCE_INTERVAL_S if has_news else SCAN_INTERVAL_S)
 
+    @supervised
     async def _examine_evidence(self) -> None:
         logged = ""
         while True:

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import DssError
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.backing_store.ports import BackingStore
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.services.installation import Installation
@@ -46,6 +46,7 @@ class StoreWitness(BackgroundService):
                 async with asyncio.timeout(STOP_TIMEOUT_S):
                     await self._sync()
 
+    @supervised
     async def _run(self) -> None:
         eager_until_s = time.monotonic() + WAIT_S
         has_grown = self._witness.has_grown

@@ -11,7 +11,7 @@ import msgspec
 
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.base.limits import PARTITIONS_MAX
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.config.nodes import NodeConfig
 from dss.server.services.installation import ABSENT_S, Installation
 from dss.server.transport.ports import Peer, Transport
@@ -130,13 +130,14 @@ class Witness(BackgroundService):
         self._installation.save_soon()  # `dss recover` reads the record.
         self._send_to_all(self._whole_report())
 
+    @supervised
     async def _run(self) -> None:
-        if self._config.role != "cache":
-            self._tasks.spawn(self._stop_waiting())
+        if self._config.role != "cache" and not self._tasks.is_running("stop-waiting"):
+            self._tasks.spawn(self._stop_waiting(), "stop-waiting")
         while True:
             await self._is_unsaved.wait()
-            self._is_unsaved.clear()
             self._installation.save_soon()
+            self._is_unsaved.clear()
             await asyncio.sleep(SAVE_INTERVAL_S)
 
     async def _stop_waiting(self) -> None:

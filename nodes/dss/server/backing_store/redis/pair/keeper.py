@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.base.errors import Conflict, DssError, Invalid, Unavailable
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.backing_store.ports import RoleRecord
 from dss.server.backing_store.redis.marks import Marks
 from dss.server.backing_store.redis.pair import actions
@@ -243,6 +243,7 @@ class Keeper:
 
     # --- steps ----------------------------------------------------------------------------------
 
+    @supervised
     async def _run(self) -> None:
         previous, backoff_s = None, INTERVAL_S
         while True:

@@ -10,6 +10,7 @@ from typing import Final
 
 from redis.exceptions import RedisError, ResponseError
 
+from dss.base.tasks import supervised
 from dss.server.backing_store.redis.info import brief_info
 from dss.server.backing_store.redis.marks import Marks
 from dss.server.backing_store.redis.pair.decide import Link
@@ -192,6 +193,7 @@ class Probe:
             if "MASTER is down" not in str(error):  # A disconnected replica may refuse reads.
                 raise
 
+    @supervised
     async def run(self) -> None:
         while True:
             started = time.monotonic()
@@ -206,6 +208,7 @@ class Probe:
             self._on_change()
             await asyncio.sleep(INTERVAL_S)
 
+    @supervised
     async def check_access(self) -> None:
         """Keep testing new connections: an open one outlives its password or certificate."""
         problem = ""

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from dss.base.ids import partition_group
-from dss.base.tasks import BackgroundService
+from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.internal_limits import TRAFFIC_SAMPLES_MAX, TRAFFIC_STEP_MS
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.views import counts
@@ -91,6 +91,7 @@ class History(BackgroundService):
         SERIES.serve(self._transport, lambda _, request: self._read(*request), self._tasks)
         await super().start()
 
+    @supervised
     async def _run(self) -> None:
         while True:
             await asyncio.sleep((_nearest_step_ms() + TRAFFIC_STEP_MS) / 1_000 - time.time())

@@ -29,7 +29,7 @@ from dss.base.errors import DssError
 from dss.base.levels import QUEUE_FENCE_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
 from dss.base.names import is_direct_queue
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import DropDead, QueueSettings
@@ -141,6 +141,7 @@ class Maintenance:
             if self._used.get(entry.name, (0, 0.0))[0] < entry.version:
                 self.used(entry)
 
+    @supervised
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(aligned_delay_s(INTERVAL_S))

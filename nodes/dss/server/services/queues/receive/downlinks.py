@@ -21,7 +21,7 @@ from typing import Final, cast
 
 from dss.base.limits import KIB, RECEIVE_BYTES_MAX, VISIBILITY_MS_MAX
 from dss.base.sockets import acknowledged_bytes, limit_send_queue, unacknowledged_bytes
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.common.internal_limits import CONSUMERS_MAX
 from dss.server.core.queues.commands import Extend
 from dss.server.core.queues.receipts import SECRET_MIN
@@ -194,6 +194,7 @@ class Downlinks:
             if response := self._by_secret.get(secret):
                 self._finish(response, is_confirmed=True)
 
+    @supervised
     async def _watch(self) -> None:
         while self._responses:
             await asyncio.sleep(TICK_S)

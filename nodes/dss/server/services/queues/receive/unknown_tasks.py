@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.core.queues.commands import Promote
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.records import DELAYED
@@ -66,14 +66,16 @@ class UnknownTasks:
         is_due = partition in self._partitions.led and queue.messages.counts[DELAYED]
         return queue.messages if is_due else None
 
+    @supervised
     async def _offer(self, queue: str, partition: int) -> None:
         while True:
-            index, searches = self._index(queue, partition), self._searches.pop((queue, partition))
+            index, searches = self._index(queue, partition), self._searches[queue, partition]
             tasks = set(index.failures.unknown_tasks.values() if index else ())
             for node in self._polls.others():
                 self._transport.cast(node, OFFER, msgspec.msgpack.encode((queue, partition, tasks)))
             self._store(self._me, queue, partition, tasks)
             if not index:
+                del self._searches[queue, partition]
                 return
             unfinished = [item for item in searches.items() if item[1] is not None]
             self._searches[queue, partition] = dict(unfinished[-SEARCHES_MAX:])

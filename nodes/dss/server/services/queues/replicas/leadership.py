@@ -8,6 +8,7 @@ from typing import Final
 
 from dss.base.errors import Indeterminate, Unavailable
 from dss.base.ids import partition_group
+from dss.base.tasks import PeriodicTimer
 from dss.server.engine.ports import Consensus
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.replicas.partitions import Partitions
@@ -41,20 +42,15 @@ class LeaderBalancer:
         self._view = view
         self._partitions = partitions
         self._me = node_id
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._rebalance, lambda: INTERVAL_S)
         self._transferred_s: dict[int, float] = {}
         """For each partition, when a transfer to its preferred leader was last attempted."""
 
     def start(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._on_timer)
+        self._timer.start()
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _on_timer(self) -> None:
-        self.start()
-        self._rebalance()
+        self._timer.stop()
 
     def _rebalance(self) -> None:
         """Start transferring leadership of partitions to their preferred leaders, if connected.

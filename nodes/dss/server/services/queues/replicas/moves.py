@@ -25,11 +25,10 @@ from typing import Any, Final
 from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.core.raft.messages import Member
 from dss.server.core.ring.moves import ADD, TRANSFER, Step, next_step
 from dss.server.engine.ports import Consensus
-from dss.server.observe.logs import log_unexpected
 from dss.server.services.metadata.calls import LED
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.replicas.leadership import REACH_TIMEOUT_MS
@@ -131,15 +130,13 @@ class Moves:
 
     # --- the reconcile loop -------------------------------------------------------------
 
+    @supervised
     async def _run(self) -> None:
         while True:
             self._changed.clear()
             delay_s = IDLE_INTERVAL_S
             if self._view.is_current and self._view.state.founded:
-                try:
-                    delay_s = await self._reconcile()
-                except Exception as error:  # A bug in one step must not stop all moves.
-                    log_unexpected(log, "moving partitions", error)
+                delay_s = await self._reconcile()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
                     await self._changed.wait()

@@ -120,6 +120,11 @@ class Partitions:
         self._bootstrap.stop()
 
     @property
+    def has_table(self) -> bool:
+        """True once this node has received the partition assignments."""
+        return bool(self._view.table)
+
+    @property
     def count(self) -> int:
         """The number of partitions in the cluster.
 

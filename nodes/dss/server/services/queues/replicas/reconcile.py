@@ -21,7 +21,7 @@ from typing import Final
 
 from dss.base.errors import ConfigProblem
 from dss.base.levels import INSTALLATION_LEVEL
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry, State
@@ -56,6 +56,7 @@ class Reconciler:
     def stop(self) -> None:
         self._tasks.cancel()
 
+    @supervised
     async def _run(self) -> None:
         while True:
             self._due.clear()

@@ -14,7 +14,7 @@ from typing import Final
 
 from dss.base.heartbeats import DeliveryId
 from dss.base.limits import HISTORY_BYTES_DEFAULT
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.queues.commands import BulkResult, TrimHistory
 from dss.server.core.queues.machine import QueueMachine
@@ -65,6 +65,7 @@ class Upkeep:
         machines = self._partitions.machines
         return [machines[partition] for partition in self._partitions.led if partition in machines]
 
+    @supervised
     async def _announce_cancellations(self) -> None:
         """Repeat each cancellation until its message ends, in case its worker was unreachable."""
         while True:
@@ -78,11 +79,14 @@ class Upkeep:
             if deliveries:
                 await self._workers.announce_cancelled(deliveries)
 
+    @supervised
     async def _trim_histories(self) -> None:
         while True:
             await asyncio.sleep(aligned_delay_s(INTERVAL_S))
             machines = [one for one in self._led() if one.history_totals.messages]
-            if machines:
+            # After a restart, this node can lead a partition before it has the partition table,
+            # without which a queue's limit cannot be divided among its partitions.
+            if machines and self._partitions.has_table:
                 shares = self._excess_shares()
                 await asyncio.gather(*(self._trim(machine, shares) for machine in machines))
 

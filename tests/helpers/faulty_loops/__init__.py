@@ -1,0 +1,1 @@
+"""Finds the background loops in the source, and injects errors into them while they run."""
