@@ -1,5 +1,6 @@
 """Every loop of the nodes and workers survives an error, and no process outlives essential work."""
 
+import json
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from dss.client import sync
 from helpers.faulty_loops.injection import Journal
 from helpers.faulty_loops.inventory import declared
 from helpers.inputs.tls_files import shared_settings
+from helpers.inputs.token_specs import token_entry
 from helpers.processes.backing_stores import sentinel
 from helpers.processes.dss_serve import Serve
 from helpers.processes.dss_up import environment, request
@@ -72,7 +74,7 @@ def test_error_in_every_loop_of_the_nodes__all_run_again_and_the_cluster_works(t
         nodes.start()
         # A lone cache node runs the loops that need a Sentinel, TLS or a file of tokens.
         watcher = stack.enter_context(sentinel(tmp_path, third.port))
-        (tmp_path / "tokens").write_text("[]")
+        (tmp_path / "tokens").write_text(json.dumps([token_entry("test")]))
         other = FaultyNodes(
             tmp_path / "other", (0, 0, 1), journal, **shared_settings("cache-1"),
             MEMORY_URL=f"redis+sentinel://127.0.0.1:{watcher}/main/0",

@@ -42,17 +42,22 @@ async def test_error_in_every_loop__all_run_again_and_the_lease_is_kept(tmp_path
 FATAL = """
 import asyncio, kopf
 from dss_operator import handlers
+from dss_operator.clients.kube import Kube
 from dss_operator.clients.lease import Leadership
 from helpers.in_process.operator.reconciler import Lab
 
 async def connect():
     return Lab().api
 
+async def is_installed(self):
+    return True
+
 async def end(self):
     raise BaseException
 
 async def main():
     handlers.connect = connect
+    Kube.crd_installed = is_installed
     Leadership.try_acquire_or_renew = end
     await handlers.start(settings=kopf.OperatorSettings())
     await asyncio.sleep(600)

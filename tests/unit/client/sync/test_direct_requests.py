@@ -407,7 +407,9 @@ def test_many_threads__connections_are_bounded_and_end_when_idle(
             list(threads.map(read, range(12)))
         assert len(node.handshakes) == 1 + 3
         monkeypatch.setattr(pool, "IDLE_S", 0.01)
-        client._loop._running.post(pools(client)[0]._close_unused)
+        timer = pools(client)[0]._timer
+        client._loop._running.post(timer.stop)
+        client._loop._running.post(timer.start)
         wait_until("only the stream is left", lambda: len(node.sockets) == 1)
 
     monkeypatch.setattr(pool, "CONNECTIONS_MAX", 3)
