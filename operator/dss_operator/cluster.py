@@ -26,6 +26,7 @@ import msgspec
 
 from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem
+from dss.base.tasks import supervised
 from dss.deploy.kube import ClusterRef
 from dss.deploy.kube.pods import omitted_defaults
 from dss.deploy.kube.restore import predates_session_token, restore_containers
@@ -196,6 +197,7 @@ class ClusterReconciler:
 
     # --- the loop ---
 
+    @supervised
     async def run(self) -> None:
         """Reconcile the cluster and poll its nodes, until the DSSCluster is deleted."""
         try:

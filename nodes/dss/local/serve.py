@@ -18,6 +18,7 @@ import uvloop
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
+from dss.base.tasks import supervised
 from dss.deploy.render_local import HOST
 from dss.local import port_owners
 from dss.local.datadir import DataDir, NodeCounts
@@ -163,6 +164,7 @@ async def _run(settings: Settings, data: DataDir) -> int:
         watcher.cancel()
 
 
+@supervised
 async def _watch(server: SingleProcess, data: DataDir, is_ready: asyncio.Event) -> None:
     """Report the progress of a slow startup, and stop the server when `dss down` requests it."""
     notice_at_s = time.monotonic() + internal_limits.READY_NOTICE_MS / 1_000

@@ -23,6 +23,7 @@ import msgspec
 
 from dss.base.bearer import authorization
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem
+from dss.base.tasks import supervised
 from dss.base.trust import client_context
 from dss.deploy.model import BASE_PORT, cluster_of
 from dss.deploy.render_local import HOST, LocalNode, render_local
@@ -216,6 +217,7 @@ class _Cluster:
             await self._supervisor.stop()
             self._screen.success(f"all nodes stopped  {time.monotonic() - began:.1f} s")
 
+    @supervised
     async def _watch_stop_requests(self) -> None:
         # `dss down` writes a file from another process, so there is no event to wait for.
         while not self._data.stop_requested():

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
+from dss.base.tasks import supervised
 from dss.deploy.backup_crd import KIND, PLURAL, VOLUME_RETAINED, backup_of_resource
 from dss.deploy.kube.backup import BACKUP_LABEL, Backup, backup_cron_job, backup_job
 from dss.deploy.kube.override_checks import template_problems
@@ -67,6 +68,7 @@ class BackupController:
         self._volumes: dict[tuple[str, str], State] = {}
         """The volumes that this round has checked, by (namespace, PVC). Backups share PVCs."""
 
+    @supervised
     async def run(self) -> None:
         while True:
             await self._deps.leadership.wait()

@@ -17,6 +17,7 @@ from aiohttp import web
 import dss
 from dss.base import limits
 from dss.base.errors import EXIT_FAILED, ConfigProblem
+from dss.base.tasks import on_essential_failure
 from dss.server.api.cluster import node_status, tls_status
 from dss.server.api.cluster import routes as cluster
 from dss.server.api.cluster.node_status import NodeReporter
@@ -141,6 +142,8 @@ class Node:
         data_dir = DataDir.open(config.data_dir, config.cluster_id, config.node_id)
         try:
             async with contextlib.AsyncExitStack() as stack:
+                call_soon = asyncio.get_running_loop().call_soon_threadsafe
+                stack.enter_context(on_essential_failure(lambda why: call_soon(self._fail, why)))
                 self._build(stack, data_dir, had_identity)
                 await self._start(stack, data_dir.boot_id)
                 await self._stop.wait()

@@ -26,6 +26,8 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
+from dss.base.tasks import PeriodicTimer
+
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 SECONDS_BUCKETS: Final = (
@@ -323,27 +325,25 @@ class ProcessMonitor:
         self._pause = registry.histogram(
             "dss_gc_pause_seconds", "Time that garbage collections stopped the process."
         )
-        self._handle: asyncio.TimerHandle | None = None
+        self._timer = PeriodicTimer(self._sample, self._next_sample_s)
+        self._due_s = 0.0
         self._gc_started = 0.0
 
     def start(self) -> None:
         gc.callbacks.append(self._on_gc)
-        self._schedule_sample(asyncio.get_running_loop())
+        self._timer.start()
 
     def stop(self) -> None:
-        if self._handle is not None:
-            self._handle.cancel()
-            self._handle = None
+        self._timer.stop()
         if self._on_gc in gc.callbacks:
             gc.callbacks.remove(self._on_gc)
 
-    def _schedule_sample(self, loop: asyncio.AbstractEventLoop) -> None:
-        due = time.perf_counter() + LAG_SAMPLE_INTERVAL_S
-        self._handle = loop.call_later(LAG_SAMPLE_INTERVAL_S, self._sample, loop, due)
+    def _next_sample_s(self) -> float:
+        self._due_s = time.perf_counter() + LAG_SAMPLE_INTERVAL_S
+        return LAG_SAMPLE_INTERVAL_S
 
-    def _sample(self, loop: asyncio.AbstractEventLoop, due: float) -> None:
-        self._lag.observe(max(0.0, time.perf_counter() - due))
-        self._schedule_sample(loop)
+    def _sample(self) -> None:
+        self._lag.observe(max(0.0, time.perf_counter() - self._due_s))
 
     def _on_gc(self, phase: str, info: dict[str, Any]) -> None:
         if phase == "start":
