@@ -161,3 +161,11 @@ def test_no_skips__fails_every_kind_of_skip_unless_the_test_is_not_applicable(tm
         "test_call": "FAILED",
         "test_platform": "SKIPPED",
     }
+
+
+def test_nightly_kubernetes_job__passes_each_of_its_variables_through_sudo():
+    job = workflow("nightly")["jobs"]["kubernetes"]
+    options = [word for word in job["steps"][-1]["shell"].split() if word.startswith("--")]
+    preserved = {name for option in options for name in option.partition("=")[2].split(",")}
+    script = (ROOT / ".github/kind-cluster").read_text()
+    assert preserved == {"PATH", *job["env"], *re.findall(r"^(E2E_\w+)=", script, re.MULTILINE)}
