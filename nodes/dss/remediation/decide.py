@@ -7,7 +7,8 @@ has a leader again. Episodes are derived from the action history alone, so a cal
 loses nothing.
 
 A diagnosis covers a recent period called the observation window (`Policy.window_ms`). A group that
-has been leaderless for two such windows without a split vote only gets an `alert`.
+has been leaderless for two such windows without a split vote only gets an `alert`, unless its
+members are still starting.
 
 Three limits apply:
 
@@ -174,7 +175,7 @@ def _while_busy(
     """
     for diagnosis in leaderless:
         long = diagnosis.leaderless_ms >= 2 * policy.window_ms
-        if long and not _disrupted_recently(rows, policy, now):
+        if long and not diagnosis.settling and not _disrupted_recently(rows, policy, now):
             episode = [row for row in rows if row.group_id == diagnosis.group_id and is_open(row)]
             return _alert(diagnosis, policy, episode, "Busy", f"no action taken because {busy}: ")
     return _none("Busy", f"postponed because {busy}")
@@ -185,7 +186,7 @@ def _for_group(diagnosis: Diagnosis, policy: Policy, rows: Sequence[Attempt], no
     taken = {row.action for row in episode}
     if diagnosis.state != "ElectionStuck":
         early = diagnosis.leaderless_ms < 2 * policy.window_ms or diagnosis.reason == "Watching"
-        if early or _disrupted_recently(rows, policy, now):
+        if early or diagnosis.settling or _disrupted_recently(rows, policy, now):
             return _none(diagnosis.reason, diagnosis.message)
         return _alert(diagnosis, policy, episode, "NoLeader", "no automatic action applies: ")
     if diagnosis.candidate is None:

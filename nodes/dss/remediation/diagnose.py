@@ -154,9 +154,10 @@ class _GroupDiagnoser:
             if unreachable:
                 message += f"; {_join_names(unreachable)} cannot be reached"
             return self._result("Healthy", "HasLeader", message)
-        uncertainty = self._uncertainty()
+        uncertainty = self.uncertainty()
         if uncertainty is not None:
-            return self._result("Uncertain", *uncertainty)
+            found = self._result("Uncertain", *uncertainty)
+            return msgspec.structs.replace(found, settling=self._is_settling())
         electing = self._not_stuck()
         if electing is not None:
             return self._result("Electing", *electing)
@@ -211,7 +212,7 @@ class _GroupDiagnoser:
 
     # --- Uncertain: information is missing ---
 
-    def _uncertainty(self) -> tuple[str, str] | None:
+    def uncertainty(self) -> tuple[str, str] | None:
         """Return (reason, message) if there is too little information to diagnose the group."""
         return (
             self._unknown_voters()
@@ -219,6 +220,22 @@ class _GroupDiagnoser:
             or self._changing_members()
             or self._lost_links()
         )
+
+    def _is_settling(self) -> bool:
+        """Return True if all members respond, and one is starting or the uncertainty is past.
+
+        A starting node responds before it has opened its Raft groups and connected to its peers.
+        Those samples then stay in the observation window.
+        """
+        window = self.window
+        if any(map(window.unavailability, window.members)):
+            return False
+        since_ms = window.now_ms - window.policy.window_ms
+        if any(run[0].at_ms > since_ms for run in window.runs.values()):
+            return True
+        latest = {member: run[-1:] for member, run in window.runs.items()}
+        present = msgspec.structs.replace(window, runs=latest)
+        return _GroupDiagnoser(present, self.group_id, self.volatile).uncertainty() is None
 
     def _unknown_voters(self) -> tuple[str, str] | None:
         unknown = [v for v in self.voters if v not in self.window.members]

@@ -73,6 +73,8 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     term: int = 0
     leaderless_ms: int = 0
     """For how long the status samples show no leader, or 0 if the Raft group has one."""
+    settling: bool = False
+    """True if an `Uncertain` state needs only time: a member has just started, or has recovered."""
 
 
 ActionKind = Literal["none", "backoff", "restart", "alert", "recovered"]

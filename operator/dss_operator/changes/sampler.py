@@ -57,6 +57,9 @@ class Sampler:
         self, resource: Resource, observed: Observed, busy: str, now: float
     ) -> None:
         """Act on a stuck election that the last poll has found, as `Remediator.act` does."""
+        locks = (each for member, each in self.statuses.items() if member.startswith("lock-"))
+        if not ever_ready(resource) and any(each.body is None for each in locks):
+            return  # A lock node has yet to start, and the Ready condition reports why.
         target = partial(self._target, resource.namespace, observed)
         await self._remediator.act(policy_of(resource.spec), busy, now, target)
 

@@ -497,3 +497,22 @@ def test_long_split_vote__status_is_not_written_with_each_term() -> None:
         assert [call for call in lab.api.calls if call.plural == "events"] == []
 
     run(scenario())
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_lock_nodes_of_a_new_cluster_start_slowly_into_a_split_vote__no_alert() -> None:
+    async def scenario() -> None:
+        lab = Lab()
+        _stuck(lab)
+        lab.nodes.silent.add("lock-1")
+        await lab.reconcile()
+        await _watch(lab, 120)
+        lab.nodes.silent.clear()
+        lab.nodes.empty.add("lock-1")  # it responds before it has opened its Raft groups
+        await lab.sample()
+        lab.nodes.empty.clear()
+        await _watch(lab, 120, until="RemediationBackoff")
+        assert _history(lab) == [("backoff", "lock-3", "done")]
+
+    run(scenario())
