@@ -11,11 +11,8 @@ from dss.deploy.spec import Name, OverlapSeconds, ScopeRule, SpecSection, TokenR
 
 QUEUE_KIND: Final = "DSSQueue"
 USER_KIND: Final = "DSSUser"
-KEPT_IF_OMITTED: Final = ("ordered", "partitions", "paused", "max_deliveries")
-"""The settings that a DSSQueue manages only if it sets them. The messages of an adopted queue may
-depend on the first two, administrators pause a queue during an incident, and workers raise
-`max_deliveries` for retries.
-"""
+KEPT_IF_REMOVED: Final = ("ordered", "partitions")
+"""The settings that removal from a DSSQueue does not reset, because messages may depend on them."""
 
 
 def camel_case(name: str) -> str:

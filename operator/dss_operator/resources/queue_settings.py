@@ -6,10 +6,10 @@ import json
 import re
 from typing import Any, Final
 
-from dss.base.levels import ENFORCED_LEVEL, HISTORY_LEVEL
+from dss.base.levels import ENFORCED_LEVEL
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS, RATE_DEFAULTS
-from dss.deploy.resource_specs import KEPT_IF_OMITTED, DSSQueueSpec, camel_case
-from dss_operator.resources.common import NotReady
+from dss.deploy.resource_specs import KEPT_IF_REMOVED, DSSQueueSpec, camel_case
+from dss_operator.resources.common import Item, NotReady
 from dss_operator.state import Object
 
 FLOW_CONTROL: Final = ("fair", "rate", "max_in_flight", "key_rate", "key_max_in_flight")
@@ -27,8 +27,8 @@ _REMEDIES: Final = {
 """Replaces the nodes' advice with what the author of a DSSQueue can do."""
 
 
-def declared_settings(spec: DSSQueueSpec, feature_level: int) -> Object:
-    """Return the settings that a resource manages, as the nodes report them."""
+def declared_settings(spec: DSSQueueSpec) -> Object:
+    """Return the settings that a resource declares, as the nodes report them."""
     given = _snake_case(spec.settings)
     if unknown := given.keys() - QUEUE_DEFAULTS.keys():
         raise NotReady(
@@ -40,21 +40,28 @@ def declared_settings(spec: DSSQueueSpec, feature_level: int) -> Object:
             "Refused", "limits and fairness need one partition: remove spec.settings.partitions"
         )
     rates = {key: RATE_DEFAULTS | given[key] for key in ("rate", "key_rate") if key in given}
-    settings = QUEUE_DEFAULTS | given | rates
-    skipped = {"managed", *(key for key in KEPT_IF_OMITTED if key not in given)}
-    if feature_level < HISTORY_LEVEL:  # An older node refuses these settings even if they are null.
-        skipped.update(key for key in HISTORY if key not in given)
-    return {key: value for key, value in settings.items() if key not in skipped}
+    settings = given | rates
+    return {key: settings[key] for key in QUEUE_DEFAULTS if key in settings and key != "managed"}
 
 
-def with_removed(declared: Object, live: Object) -> Object:
-    """Add the default of each setting that the resource no longer declares.
+def removed_settings(item: Item, declared: Object, live: Object) -> Object:
+    """Return the default of each setting that this resource has removed, but the queue still has.
 
-    `ordered` and `partitions` keep their values, because messages may depend on them.
+    A setting that only a previous resource of the queue declared is not among them.
     """
-    was_managed = (live.get("managed") or {}).get("settings", ())
-    reset = [key for key in ("max_deliveries", "paused", *HISTORY) if key in was_managed]
-    return {key: QUEUE_DEFAULTS[key] for key in reset} | declared
+    previous = item.status.get("declaredSettings")
+    if previous is None:
+        # Earlier operators recorded the declared settings only in the queue.
+        managed = live.get("managed") or {}
+        is_own = item.status.get("ownsQueue") and managed.get("by") == str(item)
+        previous = [camel_case(key) for key in managed["settings"]] if is_own else []
+    return {
+        key: default
+        for key, default in QUEUE_DEFAULTS.items()
+        if camel_case(key) in previous
+        and key not in (*declared, *KEPT_IF_REMOVED)
+        and live.get(key, default) != default
+    }
 
 
 def _snake_case(value: Any) -> Any:

@@ -17,7 +17,7 @@ from typing import Final
 
 from dss.base.levels import ENFORCED_LEVEL, MANAGED_LEVEL
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS
-from dss.deploy.resource_specs import QUEUE_KIND, DSSQueueSpec
+from dss.deploy.resource_specs import QUEUE_KIND, DSSQueueSpec, camel_case
 from dss.server.config.tokens import CLIENT
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event
@@ -38,9 +38,9 @@ from dss_operator.resources.queue_settings import (
     describe_changes,
     describe_differences,
     describe_limits,
-    with_removed,
+    removed_settings,
 )
-from dss_operator.resources.quotas import Quotas
+from dss_operator.resources.quotas import SIZES, Quotas, has_quota
 from dss_operator.state import Object
 from dss_operator.status.ready import State
 
@@ -159,16 +159,19 @@ class Queues:
 
     async def _apply(self, item: Item, name: str) -> None:
         level = self._view.feature_level
-        declared = declared_settings(item.parse(DSSQueueSpec), level)
-        target = declared["dead_letter_queue"]
+        declared = declared_settings(item.parse(DSSQueueSpec))
+        target = declared.get("dead_letter_queue")
         if problem := admission_problem(self._view, item.namespace, CLIENT, filter(None, [target])):
             raise NotReady("Forbidden", f"spec.settings.deadLetterQueue: {problem}")
         live = await self._api.get(name)
-        await self._quotas.check(name, declared, live)
         before = self._complete(live)
-        desired = with_removed(declared, live)
+        desired = removed_settings(item, declared, live) | declared
+        # An undeclared history counts towards a quota, but only a declared maxBytes satisfies it.
+        await self._quotas.check(name, before | {"max_bytes": None} | desired, live)
         body = _changes(before, desired)
-        managed: Object = {"by": str(item), "settings": list(declared)}
+        # The nodes let a worker change any other setting, which must not get it past a quota.
+        frozen = SIZES if has_quota(self._view, item.namespace) else ()
+        managed: Object = {"by": str(item), "settings": list(dict.fromkeys([*declared, *frozen]))}
         if level >= ENFORCED_LEVEL or (live.get("managed") or {}).get("enforced"):
             managed["enforced"] = True
         can_manage = level >= MANAGED_LEVEL or "managed" in live
@@ -185,6 +188,9 @@ class Queues:
             if changes or not live or not item.status.get("ownsQueue"):
                 await item.emit(_change_event(item, before if live else None, changes))
         item.status["ownsQueue"] = True
+        # A removed setting stays on record until the nodes have accepted its default.
+        recorded = declared | _changes(after, desired)
+        item.status["declaredSettings"] = sorted(map(camel_case, recorded))
         await set_finalizer(self._kube, item, present=item.field("reclaim") == "Delete")
         item.status["limits"] = describe_limits(after)
         self._quotas.record(item, after)

@@ -10,6 +10,7 @@ DSSQueue, such as a retained one, still counts against a new or larger declarati
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from dss.base.limits import HISTORY_BYTES_DEFAULT
 from dss.deploy.spec import AllowedNamespace
@@ -17,6 +18,9 @@ from dss_operator.changes.view import ClusterView
 from dss_operator.resources.common import Item, NotReady, limit_of
 from dss_operator.resources.queue_api import QueueApi
 from dss_operator.state import Object
+
+SIZES: Final = ("max_bytes", "history_ms", "history_max_bytes")
+"""The settings that determine how many bytes a queue holds."""
 
 
 def has_quota(view: ClusterView, namespace: str) -> bool:

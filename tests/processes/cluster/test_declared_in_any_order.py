@@ -130,7 +130,7 @@ class Team:
                 continue
             if self.lab.ready(QUEUES, name).reason == "AsDeclared":
                 live = await self.settings(status["queueName"])
-                declared = declared_settings(DSSQueueSpec(settings=spec.get("settings", {})), 7)
+                declared = declared_settings(DSSQueueSpec(settings=spec.get("settings", {})))
                 differences = {
                     k: live.get(k)
                     for k in declared
@@ -139,7 +139,7 @@ class Team:
                 assert not differences, (name, differences, declared)
                 if has_polled:
                     assert self.lab.api.has("dssclusters", "demo")
-                    target = declared["dead_letter_queue"]
+                    target = declared.get("dead_letter_queue")
                     assert not target or await self.settings(target)
 
     async def has_converged(self):

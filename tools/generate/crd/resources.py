@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import msgspec
 
 from dss.deploy.resource_specs import (
-    KEPT_IF_OMITTED,
+    KEPT_IF_REMOVED,
     QUEUE_KIND,
     USER_KIND,
     DSSQueueSpec,
@@ -29,6 +30,8 @@ def render_queue_crd() -> Schema:
     status = {
         "queueName": _text("The queue's name."),
         "ownsQueue": _text("True once this resource manages the queue.") | {"type": "boolean"},
+        "declaredSettings": _text("The settings that are reset if the spec no longer has them.")
+        | {"type": "array", "items": {"type": "string"}},
         "limits": _text("A summary of the applied flow control."),
         "declaredBytes": _text("The bytes that count towards the namespace's quota.")
         | {"type": "integer", "format": "int64"},
@@ -86,12 +89,13 @@ def _settings() -> Schema:
     describe_schemas([QueueSettings], structs)
     fields = structs[root["$ref"]]["properties"]
     del fields["managed"]
-    for name in KEPT_IF_OMITTED:
-        del fields[name]["default"]
-        removal = "changes nothing" if name in ("ordered", "partitions") else "restores the default"
-        fields[name]["description"] += (
-            f" If absent, the resource does not manage this setting. Removing it {removal}."
-        )
+    for name, field in fields.items():
+        # The API server would store a default in the resource, as if the user had declared it.
+        default = field.pop("default")
+        if name in KEPT_IF_REMOVED:
+            field["description"] += " Removing it from the resource changes nothing."
+        elif default is not None:
+            field["description"] += f" A new queue has {json.dumps(default)}."
 
     def structural(schema: Schema) -> Schema:
         """Inline references, and express an optional value by absence instead of null."""
@@ -114,7 +118,11 @@ def _settings() -> Schema:
         "rule": "(has(self.fair) && self.fair) || !(has(self.keyRate) || has(self.keyMaxInFlight))",
         "message": "spec.settings: keyRate and keyMaxInFlight need fair: true",
     }
-    return structural(root) | {"x-kubernetes-validations": [rule]}
+    description = (
+        "The settings that this resource manages. The queue keeps those that were never declared "
+        "here, and removing a declared one restores its default."
+    )
+    return structural(root) | {"description": description, "x-kubernetes-validations": [rule]}
 
 
 def _definition(kind: str, spec: Schema, status: Schema, columns: list[Schema]) -> Schema:

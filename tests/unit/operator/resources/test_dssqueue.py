@@ -30,9 +30,9 @@ async def test_existing_queue__is_adopted_kept_from_workers_and_released():
     lab.queues.patch("shop/mail", max_length=5, max_deliveries=50, ordered=True)
     lab.declare(QUEUES, "mail", queueName="shop/mail", settings=LIMITED)
     await lab.steps(1)
-    assert "maxLength from 5 to" in lab.event_messages("Adopted")[0]
+    assert "changed rate from null to" in lab.event_messages("Adopted")[0]
     assert lab.api.get(QUEUES, "mail")["status"]["limits"] == "600/60s"
-    lab.queues.patch("shop/mail", rate=None, max_in_flight=1, paused=True)
+    lab.queues.patch("shop/mail", rate=None, paused=True)
     await lab.steps(2, every_s=40)
     assert lab.api.get(QUEUES, "mail")["status"]["limits"] == "paused, 600/60s"
     writes = lab.queues.writes
@@ -43,7 +43,7 @@ async def test_existing_queue__is_adopted_kept_from_workers_and_released():
     lab.process()
     await lab.steps(3)
     kept = lab.queues.settings("shop/mail")
-    assert (kept.managed, kept.rate, kept.max_in_flight) == (None, RATE, None)
+    assert (kept.managed, kept.rate, kept.max_length) == (None, RATE, 5)
     assert (kept.paused, kept.max_deliveries, kept.ordered) == (True, 50, True)
 
 
@@ -202,7 +202,7 @@ async def test_poll_between_the_two_steps_of_a_rename__the_queue_is_handed_over(
     lab.declare(QUEUES, "new", queueName="mail")
     await lab.steps(2)
     entry = lab.queues.machine.queues["mail"]
-    assert (entry.incarnation, entry.settings.paused) == (incarnation, False)
+    assert (entry.incarnation, entry.settings.paused) == (incarnation, True)
 
 
 @scenario
@@ -242,7 +242,7 @@ async def test_two_resources__the_first_wins_and_only_the_last_deletes_the_queue
     assert (lab.queues.settings("mail").rate, finalizers(lab, "copy")) == (RATE, None)
     start_deletion(lab, "mail")
     await lab.steps(1)
-    assert (lab.queues.settings("mail").rate, finalizers(lab, "mail")) == (None, [])
+    assert (lab.queues.settings("mail").rate, finalizers(lab, "mail")) == (RATE, [])
     assert lab.ready(QUEUES, "copy").reason == "AsDeclared"
     lab.api.remove(QUEUES, "mail")
     start_deletion(lab, "copy")
