@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 import webbrowser
+from collections.abc import Iterator
 from typing import Final, NoReturn
 from urllib.parse import urlsplit
 
@@ -17,6 +18,7 @@ from dss.base.errors import EXIT_UNREACHABLE
 from dss.cli.common.http import ROLES, CliError
 from dss.cli.common.output import escape_controls
 from dss.cli.kube.kubectl import Cluster, ForwardedClient, Object, is_ready, speaks_tls
+from dss.cli.kube.relay import plaintext_relay
 
 PROBE_INTERVAL_S: Final = 2.0
 _PROBE_TIMEOUT_S: Final = 5.0
@@ -43,7 +45,7 @@ def _forward(cluster: Cluster, args: argparse.Namespace) -> NoReturn:
             chosen = _choose_pod(cluster, tried)
             pod = chosen["metadata"]["name"]
             # The URL has the host 127.0.0.1, which every node's Host allowlist accepts.
-            with cluster.kubectl.port_forward(pod, port, tls=speaks_tls(chosen)) as url:
+            with _plaintext_forward(cluster, chosen, port) as url:
                 if not last_url:
                     _announce(cluster, args, f"{url}/ui", pod)
                 else:
@@ -59,6 +61,21 @@ def _forward(cluster: Cluster, args: argparse.Namespace) -> NoReturn:
                 problem = str(error)
                 print(f"retrying: {escape_controls(problem)}", file=sys.stderr)
             time.sleep(PROBE_INTERVAL_S)
+
+
+@contextlib.contextmanager
+def _plaintext_forward(cluster: Cluster, pod: Object, port: int) -> Iterator[str]:
+    """Forward a local port to a pod, and yield an http:// URL even if the pod has TLS."""
+    name = pod["metadata"]["name"]
+    if speaks_tls(pod):
+        with (
+            cluster.kubectl.port_forward(name, tls=True) as tunnel,
+            plaintext_relay(tunnel, port) as url,
+        ):
+            yield url
+    else:
+        with cluster.kubectl.port_forward(name, port) as url:
+            yield url
 
 
 def _choose_pod(cluster: Cluster, tried: list[str]) -> Object:

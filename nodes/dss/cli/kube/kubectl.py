@@ -128,18 +128,24 @@ class _PreferredHttpsHandler(urllib.request.HTTPSHandler):
     handler_order = urllib.request.HTTPSHandler.handler_order - 1
 
 
-class ForwardedClient(HttpClient):
-    """A client for the local end of a port-forward. It does not verify the node's certificate.
+def tunnel_context() -> ssl.SSLContext:
+    """Return the TLS context for a port-forward. It does not verify the node's certificate.
 
     The API server has already authenticated and encrypted the tunnel to the pod. A certificate need
     not name 127.0.0.1, and the user may lack the permission to read the CA.
     """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+class ForwardedClient(HttpClient):
+    """A client for the local end of a port-forward."""
 
     def __init__(self, url: str, token: str = "") -> None:
         super().__init__([url], token, ca_file="")
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        self._opener.add_handler(_PreferredHttpsHandler(context=context))
+        self._opener.add_handler(_PreferredHttpsHandler(context=tunnel_context()))
 
 
 def speaks_tls(pod: Object) -> bool:

@@ -10,15 +10,19 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from dss.server.pki import authority
 from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 KUBECTL = """
-import http.server, json, os, pathlib, sys
+import http.server, json, os, pathlib, ssl, sys
+
+TLS = os.path.exists("node.pem")
 
 def pods():
     return json.loads(pathlib.Path(__file__).with_name("pods.json").read_text())
@@ -39,11 +43,15 @@ if "port-forward" in sys.argv:
     pod = sys.argv[-2].removeprefix("pod/")
     port = int(sys.argv[-1].partition(":")[0] or 0)
     server = http.server.HTTPServer(("127.0.0.1", port), Handler)
+    if TLS:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain("node.pem")
+        server.socket = context.wrap_socket(server.socket, server_side=True)
     print(f"Forwarding from 127.0.0.1:{server.server_port} -> 8000", flush=True)
     server.serve_forever()
 elif "pods" in sys.argv:
     print(json.dumps({"items": [
-        {"metadata": {"name": name},
+        {"metadata": {"name": name, "annotations": {"dss.io/tls": "require"} if TLS else {}},
          "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": str(ready)}]}}
         for name, ready in pods().items()
     ]}))
@@ -57,6 +65,16 @@ PLUGIN = (
     "import sys; from dss.cli.kube import console, main; console.PROBE_INTERVAL_S = 0.1; "
     "sys.exit(main.main())"
 )
+
+
+@pytest.fixture(autouse=True, params=["plaintext", "tls"])
+def _certificate(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """Run each test also against nodes that require TLS. The console's URL is the same."""
+    if request.param == "tls":
+        now = datetime.now(UTC)
+        subject = authority.Subject("lock-1", "lock", ("demo-lock",))
+        pair = authority.issue(authority.create_authority(now), subject, now)
+        (tmp_path / "node.pem").write_bytes(pair.certificate + pair.key)
 
 
 def set_pods(folder: Path, pods: dict[str, bool]) -> None:
