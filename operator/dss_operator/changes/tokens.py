@@ -98,6 +98,24 @@ def _needs_new_nodes(token: TokenSpec) -> bool:
     return token.role == VIEWER or token.allow is not None or token.until is not None
 
 
+def _has_new_nodes(context: ReconcileContext, in_use: list[TokenSpec]) -> bool:
+    """Return True if the nodes can be taken to support all tokens, although they have not said so.
+
+    The nodes of a restored or recreated cluster serve clients before all of them can be polled. If
+    the operator waited for that, they would refuse tokens that applications are using.
+    """
+    if 0 < context.spec.feature_level_max < VIEWER_LEVEL:
+        return False
+    if context.spec.restore_from.path and not context.ever_ready:
+        return True
+    return any(_needs_new_nodes(token) for token in in_use if token.name not in TOKENS)
+
+
+def _listed_tokens(context: ReconcileContext) -> list[TokenSpec]:
+    live = context.observed.owned.get(("Secret", f"{context.ref.name}-auth"), {})
+    return list(parse_tokens(decoded_secret(live).get("tokens.json", "[]"))[0])
+
+
 def _restrictions(source: TokenSecret) -> tuple[tuple[Rule, ...] | None, datetime | None]:
     """Return the scope and expiry of a Secret's tokens. Raise Invalid if one is invalid."""
     allow = until = None
@@ -162,9 +180,8 @@ async def _fit(
         return requested, ""
     listed = [token for token in listed if token.name not in TOKENS]
     capacity, advice = OLD_CAPACITY, f", or run every node at feature level {MANY_TOKENS_LEVEL}"
-    if await _supports(
-        context, MANY_TOKENS_LEVEL, in_use=not OLD_CAPACITY.holds(len(listed), _size(*listed))
-    ):
+    is_long = not OLD_CAPACITY.holds(len(listed), _size(*listed))
+    if is_long or await _supports(context, MANY_TOKENS_LEVEL, in_use=False):
         capacity, advice = CAPACITY, ""
     by_hash, owners = {token.sha256: token for token in listed}, {*map(owner_of, listed)}
 
@@ -201,6 +218,8 @@ class DeclaredTokens:
         """When a reconcile first found each of those entries."""
         self.omitted: dict[str, str] = {}
         """Why the nodes cannot get a declared token, by hash."""
+        self.inherited: list[TokenSpec] = []
+        """The declared tokens that a previous cluster issued, until this one has been ready."""
 
     def declare(self, tokens: list[TokenSpec]) -> None:
         tokens = sorted(tokens, key=lambda token: token.name)
@@ -227,6 +246,16 @@ class UserTokens:
         listed = self.users.listed.values() if self.users else ()
         return any(token.name not in TOKENS for token in listed)
 
+    def load(self, context: ReconcileContext) -> DeclaredTokens:
+        """Return the DSSUsers' tokens, updated with the list that the nodes have now."""
+        listed = _listed_tokens(context)
+        users = self.users = self.users or DeclaredTokens(listed, self._on_change)
+        users.listed = {token.sha256: token for token in listed}
+        users.listed_since = {h: users.listed_since.get(h, context.now) for h in users.listed}
+        if context.ever_ready:
+            users.inherited = []
+        return users
+
     async def reconcile(
         self, context: ReconcileContext, rotation: TokenRotation, *, viewers: bool
     ) -> list[TokenSpec]:
@@ -238,13 +267,12 @@ class UserTokens:
         Args:
             viewers: False to withhold the tokens that have the viewer role, a scope or an expiry.
         """
-        live = context.observed.owned.get(("Secret", f"{context.ref.name}-auth"), {})
-        listed = list(parse_tokens(decoded_secret(live).get("tokens.json", "[]"))[0])
-        users = self.users = self.users or DeclaredTokens(listed, self._on_change)
-        users.listed = {token.sha256: token for token in listed}
-        users.listed_since = {h: users.listed_since.get(h, context.now) for h in users.listed}
+        users = self.load(context)
         if not context.spec.auth.enabled:
             return []
+        listed = list(users.listed.values())
+        in_use = list(({t.sha256: t for t in users.inherited} | users.listed).values())
+        viewers = viewers or _has_new_nodes(context, in_use)
         present = await self._read(context)
         if not viewers and any(map(_needs_new_nodes, present.values())):
             present = {value: each for value, each in present.items() if not _needs_new_nodes(each)}
@@ -260,7 +288,7 @@ class UserTokens:
         needed = f"every node must first be ready at feature level {VIEWER_LEVEL} or higher"
         omitted = {each.sha256: needed for each in {*users.declared} - {*declared}}
         requested = [*own, *rotation.pending, *_retiring(context, listed, own, rotation), *declared]
-        tokens, problem = await _fit(context, requested, listed)
+        tokens, problem = await _fit(context, requested, in_use)
         dropped = {*requested} - {*tokens}
         users.omitted = omitted | {token.sha256: problem for token in dropped}
         if count := len(dropped.intersection([*own, *rotation.pending])):

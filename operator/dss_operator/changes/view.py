@@ -38,6 +38,13 @@ def view_of(
     """Return the view of a cluster, or None if it is paused or has never been ready."""
     if tokens is None or context.spec.paused or not context.ever_ready:
         return None
+    return current_view(context, nodes, tokens)
+
+
+def current_view(
+    context: ReconcileContext, nodes: NodeClient, tokens: DeclaredTokens
+) -> ClusterView:
+    """Return the view of a cluster, even if its nodes have not started."""
     bundle = context.observed.owned.get(("ConfigMap", bundle_name(context.ref.name)), {})
     level, queue = context.status.get("featureLevel", 0), context.status.get("queue", {})
     levels = [member.get("featureLevel", level) for member in queue.get("members", ())]

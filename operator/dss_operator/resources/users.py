@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
+from http import HTTPStatus
 
 import msgspec
 
@@ -292,6 +293,48 @@ class Users:
             note = ". The previous token stays valid until then" if ends else ""
             return State("PodsOutdated", message + note + then)
         return State("AsDeclared", f"the nodes accept the token in the Secret {secret.name}")
+
+
+async def admit_existing_users(deps: Deps, view: ClusterView) -> None:
+    """Declare the tokens in the DSSUsers' Secrets to a cluster that has never been ready.
+
+    The DSSUsers outlive a cluster that is restored or recreated. May raise ApiError.
+    """
+    items, unreadable = await _list_admitted(deps, view)
+    Users(deps).revoke(view, items, unreadable)
+    entries = _entries_by_user(view)
+    known = {token.sha256 for token in view.tokens.declared}
+    for item in items:
+        if item.is_deleting or entries.get(id_of(item)):
+            continue
+        with suppress(NotReady):  # the user's status reports the problem once the cluster is ready
+            spec = item.parse(DSSUserSpec)
+            rights = _rights_of(view, item, spec)
+            secret = UserSecret(deps.kube, view, item)
+            await secret.read()
+            is_revoked = secret.is_rotation_due and not _overlap_s(view, spec)
+            if secret.token and not is_revoked and sha256_of(secret.token) not in known:
+                known.add(sha256_of(secret.token))
+                entries[rights.name] = entries_for(item, rights, {}, secret.token)
+    view.tokens.inherited = [token for tokens in entries.values() for token in tokens]
+    view.tokens.declare(view.tokens.inherited)
+
+
+async def _list_admitted(deps: Deps, view: ClusterView) -> tuple[list[Item], set[str]]:
+    """Return the cluster's DSSUsers, and the admitted namespaces that could not be listed."""
+    admitted = {view.ref.namespace, *(each.name for each in view.auth.namespaces)}
+    watched = deps.settings.watch_namespaces
+    items: list[Item] = []
+    unreadable: set[str] = set()
+    for namespace in sorted(admitted.intersection(watched) if watched else admitted):
+        try:
+            items += [Item(deps, USERS, obj) for obj in await deps.kube.list(USERS, namespace)]
+        except ApiError as error:
+            if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+                raise
+            unreadable.add(namespace)
+    cluster = (view.ref.namespace, view.ref.name)
+    return [item for item in items if item.cluster == cluster], unreadable
 
 
 def _entries_by_user(view: ClusterView) -> _Entries:
