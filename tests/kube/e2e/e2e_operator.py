@@ -63,6 +63,8 @@ class Operator:
         """Delete the installation except the CRDs, whose deletion would remove all DSSClusters."""
         rendered = yaml.safe_load_all(self.kubectl("kustomize", self.folder()))
         objects = [obj for obj in rendered if obj["kind"] != "CustomResourceDefinition"]
+        # The admission policies protect the namespace only while it has this label.
+        self.kubectl.run("label", "namespace", SYSTEM, "app.kubernetes.io/name-")
         self.kubectl(
             "delete", "-f", "-", "--ignore-not-found", "--timeout=300s",
             stdin=yaml.safe_dump_all(objects), timeout_s=310,

@@ -88,7 +88,7 @@ def test_installed_twice__nothing_changes(kubectl: Kubectl, operator: Operator) 
     assert operator.pod() == pod
 
 
-def test_uninstalled_repeatedly__clusters_stay_until_crd_protection_is_lifted(
+def test_uninstalled_repeatedly__clusters_and_volumes_stay_until_the_protection_is_lifted(
     kubectl: Kubectl, operator: Operator, suite_audit: AuditLog | None
 ) -> None:
     kubectl.namespace(KEPT)
@@ -98,8 +98,15 @@ def test_uninstalled_repeatedly__clusters_stay_until_crd_protection_is_lifted(
         "the objects are created", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache")
     )
 
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    meta = {"name": "kept", "namespace": SYSTEM}
+    kubectl.apply(
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": meta, "spec": claim}
+    )
+
     def uids() -> list[str]:
         found: list[Object] = [cluster.resource(), *cluster.owned("statefulsets").values()]
+        found.append(kubectl.get("-n", SYSTEM, "pvc", "kept"))
         return [obj["metadata"]["uid"] for obj in found]
 
     made = uids()
@@ -108,9 +115,11 @@ def test_uninstalled_repeatedly__clusters_stay_until_crd_protection_is_lifted(
         for _ in range(3):
             done = kubectl.run("delete", "-k", operator.folder(), timeout_s=300)
             assert "would delete every DSSCluster" in done.stderr
-            wait_until("the operator is gone", lambda: kubectl.find("namespace", SYSTEM) is None)
+            wait_until("the operator is gone", lambda: not kubectl.items("-n", SYSTEM, "pods"))
+            assert kubectl.get("namespace", SYSTEM)["status"]["phase"] == "Active"
             assert uids() == made
             assert all(kubectl.find("crd", f"{plural}.dss.io") for plural in PLURALS)
+    kubectl("-n", SYSTEM, "delete", "pvc", "kept")
     namespaces = {found["metadata"]["namespace"] for found in kubectl.items("dss", "-A")}
     if all(name.startswith("dss-e2e") for name in namespaces):  # all clusters belong to the tests
         kubectl(*UNPROTECT_COMMAND.split()[1:])

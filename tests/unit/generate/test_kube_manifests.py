@@ -8,7 +8,7 @@ from typing import Any
 import yaml
 
 from dss.deploy.crd import cluster_of_resource, default_spec
-from dss.deploy.kube import MANAGED_KINDS, OPTIONAL_KINDS
+from dss.deploy.kube import MANAGED_KINDS, OPTIONAL_KINDS, ClusterRef, render_objects
 from dss.deploy.kube.crd_protection import OPERATOR_POLICY, protection_objects
 from dss.deploy.kube.rbac import GRANTS, rules
 from dss.deploy.model import validate
@@ -81,13 +81,18 @@ def test_rbac__no_wildcards_no_listing_of_secrets_no_creation_of_pvcs() -> None:
     assert len({(grant.group, grant.resource, grant.scope) for grant in GRANTS}) == len(GRANTS)
 
 
-def test_crd__is_protected_by_a_policy_listed_after_it() -> None:
+def test_crds_and_namespace__are_protected_by_a_policy_listed_after_them() -> None:
     """kubectl deletes in the listed order, so the policy still exists when the CRD is deleted."""
     (kustomization,) = documents("manifests/kustomization.yaml")
     assert kustomization["resources"][0] == "crd.yaml"
     assert kustomization["resources"][-1] == "keep.yaml"
     found = by_kind("manifests/keep.yaml")
-    (rule,) = found["ValidatingAdmissionPolicy"]["spec"]["matchConstraints"]["resourceRules"]
+    policy = found["ValidatingAdmissionPolicy"]["spec"]
+    rule, namespaces = policy["matchConstraints"]["resourceRules"]
+    assert (namespaces["resources"], namespaces["operations"]) == (["namespaces"], ["DELETE"])
+    (namespace,) = documents("manifests/namespace.yaml")
+    label = namespace["metadata"]["labels"]["app.kubernetes.io/name"]
+    assert f"== '{label}'" in policy["matchConditions"][0]["expression"]
     files = [f"manifests/{kind}crd.yaml" for kind in ("", "backup-", "queue-", "user-")]
     defined = [yaml.safe_load(FILES[file])["metadata"]["name"] for file in files]
     assert rule["resourceNames"] == defined
@@ -138,3 +143,11 @@ def test_samples__are_valid_and_the_full_one_has_every_field() -> None:
         return {k: keys(v) for k, v in value.items()} if isinstance(value, dict) else None
 
     assert keys(full["spec"]) == keys(default_spec())
+
+
+def test_smallest_sample__has_four_pods() -> None:
+    (sample,) = documents("manifests/samples/smallest.yaml")
+    ref = ClusterRef(name="demo", namespace="ns", uid="uid")
+    objects = render_objects(cluster_of_resource(sample), ref)
+    assert [obj["spec"]["replicas"] for obj in objects if obj["kind"] == "StatefulSet"] == [1] * 4
+    assert sample["spec"]["redis"] == {"replicas": 1}, "a new cluster would get a pair"

@@ -1,4 +1,7 @@
-"""Admission policies that block deletion of the CRDs, which would delete every cluster.
+"""Admission policies that keep an uninstallation from deleting any cluster or volume.
+
+They block deletion of the CRDs, which would delete every cluster, and of the namespace in the
+manifests, which would delete every PVC in it.
 
 The manifests include one such policy, but it blocks only the first `kubectl delete -k manifests`,
 because that command also deletes the policy. The operator therefore creates a second policy, which
@@ -35,20 +38,42 @@ UNPROTECT_COMMAND: Final = (
 
 
 def protection_objects(name: str) -> list[Object]:
-    """Return an admission policy that blocks deletion of DSS's CRDs, and the policy's binding."""
-    rule = {
+    """Return an admission policy that protects the CRDs and the namespace, and its binding."""
+    crds = {
         "apiGroups": ["apiextensions.k8s.io"], "apiVersions": ["*"], "operations": ["DELETE"],
         "resources": ["customresourcedefinitions"],
         "resourceNames": [f"{plural}.{GROUP}" for plural in PLURALS],
     }  # fmt: skip
-    message = (
-        "deleting this CRD would delete every DSSCluster, DSSBackup, DSSQueue or DSSUser in all "
-        f"namespaces. To delete it anyway, first run: {UNPROTECT_COMMAND}"
+    namespaces = {
+        "apiGroups": [""], "apiVersions": ["*"], "operations": ["DELETE"],
+        "resources": ["namespaces"],
+    }  # fmt: skip
+    # The namespace is found by its label, because a kustomization can rename it. A deletion that
+    # has already begun must be able to finish.
+    label = "app.kubernetes.io/name"
+    is_protected = (
+        "request.kind.kind != 'Namespace' || (!has(oldObject.metadata.deletionTimestamp) && "
+        f"has(oldObject.metadata.labels) && '{label}' in oldObject.metadata.labels && "
+        f"oldObject.metadata.labels['{label}'] == '{OPERATOR_LABELS[label]}')"
     )
+    consequences = {
+        "CustomResourceDefinition": "deleting this CRD would delete every DSSCluster, DSSBackup, "
+        "DSSQueue or DSSUser in all namespaces",
+        "Namespace": "deleting this namespace would delete every DSSCluster and volume in it",
+    }
+    validations = [
+        {
+            "expression": f"request.kind.kind != '{kind}'",
+            "reason": "Forbidden",
+            "message": f"{consequence}. To delete it anyway, first run: {UNPROTECT_COMMAND}",
+        }
+        for kind, consequence in consequences.items()
+    ]
     policy = {
         "failurePolicy": "Fail",
-        "matchConstraints": {"resourceRules": [rule]},
-        "validations": [{"expression": "false", "reason": "Forbidden", "message": message}],
+        "matchConstraints": {"resourceRules": [crds, namespaces]},
+        "matchConditions": [{"name": "protected", "expression": is_protected}],
+        "validations": validations,
     }
     binding = {"policyName": name, "validationActions": ["Deny"]}
     metadata = {"name": name, "labels": OPERATOR_LABELS | {"app.kubernetes.io/part-of": "dss"}}
