@@ -2,7 +2,6 @@ apiVersion: dss.io/v1alpha1
 kind: DSSCluster
 metadata: {name: shop}
 spec:
-  tls: {enabled: true}
   queue: {partitions: 4}
   monitoring:
     prometheus: {enabled: false}

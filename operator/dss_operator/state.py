@@ -105,7 +105,7 @@ Verb = Literal[
 * `prune`: delete an owned object that is no longer desired
 * `wait`: leave the object alone until a later reconcile
 * `discard`, `grow`: delete a pending PVC, or expand a PVC
-* `annotate`: record the node image on a PVC
+* `annotate`: record the node image or the TLS setting on a PVC
 * `unlabel`: remove the instance label from a PVC, or that label and the owner from a Secret
 """
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import ssl
 import urllib.error
 import urllib.request
 from dataclasses import dataclass
@@ -33,6 +34,7 @@ def http(
     login: tuple[str, str] | None = None,
     headers: dict[str, str] | None = None,
     timeout_s: float = 40.0,
+    context: ssl.SSLContext | None = None,
 ) -> HttpResponse:
     """Send one request and return the response, whatever its status.
 
@@ -55,7 +57,7 @@ def http(
         request.add_header(name, value)
     try:
         with urllib.request.urlopen(
-            request, timeout=timeout_s, context=client_context()
+            request, timeout=timeout_s, context=context or client_context()
         ) as response:
             return HttpResponse(response.status, response.read(), dict(response.headers))
     except urllib.error.HTTPError as error:

@@ -389,14 +389,17 @@ class IngressTlsSpec(SpecSection, frozen=True, kw_only=True):
     """The TLS certificate that the ingress controller presents to clients."""
 
     secret_name: Annotated[
-        Name, Meta(description="A Secret of type kubernetes.io/tls. Empty means plain HTTP.")
+        Name, Meta(description="A Secret of type kubernetes.io/tls, for the ingress's host.")
     ] = ""
 
 
 class IngressSpec(SpecSection, frozen=True, kw_only=True):
     """An Ingress that exposes the lock, queue and cache APIs under one host name."""
 
-    enabled: Annotated[bool, Meta(description="Create an Ingress. Requires a host.")] = False
+    enabled: Annotated[
+        bool,
+        Meta(description="Create an Ingress. Requires a host, and tls.secretName or plaintext."),
+    ] = False
     host: Annotated[Name, Meta(description="The host name that clients use.")] = ""
     class_name: Annotated[
         Name, Meta(description="The IngressClass. Empty means the default class.")
@@ -413,6 +416,14 @@ class IngressSpec(SpecSection, frozen=True, kw_only=True):
         ),
     ] = {}
     tls: IngressTlsSpec = IngressTlsSpec()
+    # No default, because an older operator ignores only unknown fields that are empty.
+    plaintext: Annotated[
+        bool | None,
+        Meta(
+            description="Allow an Ingress without a certificate, as behind a load balancer that "
+            "terminates TLS. Otherwise such an Ingress exposes bearer tokens and data."
+        ),
+    ] = None
 
 
 class ScopeRule(SpecSection, frozen=True, kw_only=True):
@@ -581,9 +592,14 @@ class TlsSpec(SpecSection, frozen=True, kw_only=True):
     The defaults are empty, because an older operator ignores only unknown fields that are empty.
     """
 
+    # dss_operator/changes/tls_default.py explains why this has no default.
     enabled: Annotated[
-        bool, Meta(description="Use TLS. A running cluster changes over by rolling restarts.")
-    ] = False
+        bool | None,
+        Meta(
+            description="Use TLS. A running cluster changes over by rolling restarts. If absent, a "
+            "new cluster gets TLS, and an existing, recreated or restored one keeps its setting."
+        ),
+    ] = None
     mode: Annotated[
         Literal["", "Allow", "Require"],
         Meta(

@@ -14,6 +14,7 @@ Where a change has two modules, the first decides without I/O, and the second ac
   `probe.py` tries the target first, and `arrival.py` places the member there.
 * Stuck elections: `sampler.py` watches the members, and `remediator.py` acts.
 * TLS: `tls.py` combines `tls_mode.py`, `certificates.py` and `ca_rotation.py`.
+  `tls_default.py` decides whether a cluster has TLS if its spec does not say.
 * Tokens: `tokens.py`, `token_rotation.py` and `secret_cache.py`.
 * Data: `redis.py` switches between one Redis server and a pair, and `restore.py` reports a restore.
 """

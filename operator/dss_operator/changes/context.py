@@ -26,6 +26,8 @@ class Findings(msgspec.Struct, kw_only=True):
     refused: list[str] = []
     warnings: list[str] = []
     """The settings that are accepted, but should be corrected."""
+    plaintext: list[str] = []
+    """The uses of plaintext that the spec does not request."""
     degraded: list[tuple[str, str]] = []
     """The problems found, as (reason, message) for the Degraded condition."""
     lost_machines: set[str] = set()

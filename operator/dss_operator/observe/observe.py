@@ -122,7 +122,7 @@ class Observer:
         The result is never stale: it comes from API requests that start after this call.
 
         Args:
-            tls: True if the spec enables TLS. Otherwise the TLS Secrets are read only if the other
+            tls: False if the spec disables TLS. The TLS Secrets are then read only if the other
                 objects show that the cluster has had TLS.
         """
         lists = await self._request(namespace, name)

@@ -86,6 +86,8 @@ def compute(inputs: StatusInputs, now: str) -> dict[str, Any]:
         verdicts["Spread"] = placement
     if warnings := inputs.changes.warnings:
         verdicts["SpecWarning"] = Verdict("True", "UnsafeResources", summarize(warnings))
+    if plaintext := inputs.changes.plaintext:
+        verdicts["SpecWarning"] = Verdict("True", "Plaintext", summarize([*plaintext, *warnings]))
     settled = verdicts["Progressing"].reason == "Settled"
     if inputs.outcome.refused and (settled or verdicts["Degraded"].reason != "ApplyRefused"):
         # The CRD lets the user revert a volume size only while some condition has this reason.

@@ -96,6 +96,11 @@ INVALID: list[tuple[dict[str, Any], str]] = [
     ({"monitoring": {"prometheus": {"enabled": False}}},
      "spec.monitoring.grafana.enabled: expected false without prometheus.enabled"),
     ({"ingress": {"enabled": True}}, "spec.ingress.host: expected a host name"),
+    *(
+        ({"ingress": {"enabled": True, "host": "dss.local"} | plaintext},
+         "spec.ingress.tls.secretName: expected a certificate")
+        for plaintext in ({}, {"plaintext": False})
+    ),
     ({"ingress": {"host": "dss..local"}}, "spec.ingress.host: expected lower-case letters"),
     ({"ingress": {"className": "a_b"}}, "spec.ingress.className: expected lower-case letters"),
     ({"ingress": {"host": "DSS.local"}}, "spec.ingress.host: expected lower-case letters"),

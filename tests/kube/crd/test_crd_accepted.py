@@ -62,7 +62,8 @@ SPECS: dict[str, dict[str, Any]] = {
     "sentinels": {"redis": {
         "enabled": False, "externalUrl": "redis+sentinel://a.example:26379,b.example/main/1"}},
     "foreign redis": {"redis": {"enabled": False, "secretRef": {"name": "mine", "key": "uri"}}},
-    "nginx": {"ingress": {"enabled": True, "host": "dss.local", "controller": "nginx"}},
+    "nginx": {"ingress": {
+        "enabled": True, "host": "dss.local", "controller": "nginx", "plaintext": True}},
     "longest name": {},
     **{
         f"{name} sample": [*yaml.safe_load_all(path.read_text())][-1]["spec"]
@@ -94,7 +95,9 @@ def test_resource_without_a_spec__gets_every_default(namespace: str) -> None:
     assert json.loads(text)["spec"] == STORED_DEFAULTS
 
 
-@pytest.mark.parametrize("sample", ["minimal", "full", "overrides", "placement", "platform"])
+@pytest.mark.parametrize(
+    "sample", ["minimal", "smallest", "full", "overrides", "placement", "platform"]
+)
 def test_samples__accepted(namespace: str, sample: str) -> None:
     text = (ROOT / f"manifests/samples/{sample}.yaml").read_text()
     for document in yaml.safe_load_all(text):

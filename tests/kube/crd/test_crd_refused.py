@@ -98,13 +98,25 @@ def test_restore_is_unfinished__its_source_cannot_be_removed(namespace: str) -> 
     assert "only a ready one can drop" in result.stderr
 
 
+@pytest.mark.parametrize(
+    "before",
+    [{"enabled": False}, {"plaintext": True}, {"tls": {"secretName": "public"}}],
+    ids=["disabled", "plaintext", "certificate"],
+)
+def test_ingress_changed_to_implicit_plaintext__refused(namespace: str, before: Any) -> None:
+    ingress = {"enabled": True, "host": "dss.local"}
+    kubectl_ok("apply", "-f", "-", document=cluster(namespace, {"ingress": ingress | before}, "in"))
+    result = kubectl("apply", "-f", "-", document=cluster(namespace, {"ingress": ingress}, "in"))
+    assert "set spec.ingress.plaintext: true" in result.stderr
+
+
 MUTABLE = [
     {"redis": {"maxmemoryMiB": 4096, "resources": {"limits": {"memory": 2**29}}}},
     {"image": "dss-node:9.9.9"},
     {"lock": {"replicas": 5, "heartbeatMs": 150}},
     {"queue": {"replicas": 5, "storage": {"size": "10Gi"}}},
     {"cache": {"capacityMiB": 512, "leaseMs": 2_000}},
-    {"ingress": {"enabled": True, "host": "dss.local"}},
+    {"ingress": {"enabled": True, "host": "dss.local", "plaintext": True}},
     {"monitoring": {"prometheus": {"enabled": False}}},
     {"auth": {"enabled": False}},
     {"reclaim": "Delete", "paused": False},

@@ -132,7 +132,7 @@ def demo(kubectl: Kubectl, operator: Operator) -> Iterator[Cluster]:
 
 DEMO_SPEC = {
     "image": NODE_IMAGE,
-    "ingress": {"enabled": True, "host": HOST},
+    "ingress": {"enabled": True, "host": HOST, "plaintext": True},
     "remediation": {"windowSeconds": 20},
 }
 """The demo cluster's spec. All other fields have the CRD's defaults."""

@@ -18,23 +18,23 @@ from helpers.waiting import wait_until
 POD = "clients"
 
 
-def make_pod(cluster, *, tls=False, memory="256Mi"):
+def make_pod(cluster, *, memory="256Mi"):
     """Start the idle pod in which `clients` runs its workload, and wait until it is ready."""
+    endpoint = cluster.status()["endpoints"]["lock"]
     token = {"secretKeyRef": {"name": f"{cluster.name}-tokens", "key": "client"}}
     container = {
         "name": POD,
         "image": NODE_IMAGE,
         "command": ["sleep", "7200"],
         "env": [
-            {"name": "DSS_ENDPOINTS", "value": f"http://{cluster.name}-lock:8000"},
+            {"name": "DSS_ENDPOINTS", "value": endpoint},
             {"name": "DSS_TOKEN", "valueFrom": token},
         ],
         "resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": 1, "memory": memory}},
         "securityContext": container_security(),
     }
     spec = {"containers": [container], "terminationGracePeriodSeconds": 0}
-    if tls:
-        container["env"][0]["value"] = cluster.status()["endpoints"]["lock"]
+    if endpoint.startswith("https://"):
         container["env"].append({"name": "DSS_CA_FILE", "value": "/etc/dss-ca/ca.crt"})
         container["volumeMounts"] = [{"name": "ca", "mountPath": "/etc/dss-ca"}]
         spec["volumes"] = [{"name": "ca", "configMap": {"name": f"{cluster.name}-ca"}}]

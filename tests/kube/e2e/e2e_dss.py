@@ -13,6 +13,7 @@ from typing import Any, Final
 from e2e_faults import ingress_url
 from e2e_kubectl import Kubectl, KubectlFailed, Object, PortForward, condition, log, pod_ready
 
+from dss.cli.kube.kubectl import speaks_tls, tunnel_context
 from helpers.waiting import wait_until
 from tools.cluster.http import HttpResponse, http
 
@@ -84,9 +85,11 @@ class Api:
             return http(
                 method, self._ingress + path, body, host=host, token=token, timeout_s=timeout_s
             )
-        url = self.base_url(role, pod)
+        url = self.base_url(role, pod) + path
         try:
-            return http(method, url + path, body, token=token, timeout_s=timeout_s)
+            return http(
+                method, url, body, token=token, timeout_s=timeout_s, context=tunnel_context()
+            )
         except OSError:
             self._forwards.pop(pod or role).close()
             raise
@@ -95,14 +98,15 @@ class Api:
         """Return the local URL of a port-forward to `pod`, or to a ready pod of `role`."""
         key = pod or role
         if key not in self._forwards:
+            pods = self._cluster.pods("" if pod else role)
             if not pod:
-                ready = [name for name, found in self._cluster.pods(role).items()
-                         if pod_ready(found)]  # fmt: skip
+                ready = [name for name, found in pods.items() if pod_ready(found)]
                 if not ready:
                     raise OSError(f"no {role} pod is ready")
                 pod = ready[0]
             namespace = self._cluster.namespace
             forward = PortForward(self._cluster.kubectl, namespace, f"pod/{pod}", HTTP_PORT)
+            forward.scheme = "https" if speaks_tls(pods.get(pod, {})) else "http"
             self._forwards[key] = forward
         try:
             return self._forwards[key].open()

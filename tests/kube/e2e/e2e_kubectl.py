@@ -145,6 +145,7 @@ class PortForward:
         self._kubectl, self._namespace, self._target, self._port = kubectl, namespace, target, port
         self._process: subprocess.Popen[str] | None = None
         self.url = ""
+        self.scheme = "http"
 
     def open(self, timeout_s: float = 60.0) -> str:
         """Return the local URL. Raise KubectlFailed if the target cannot be reached."""
@@ -162,7 +163,7 @@ class PortForward:
         if found is None:
             self.close()
             raise KubectlFailed(f"port-forward to {self._target}: {line.strip()}")
-        self.url = f"http://127.0.0.1:{found[1]}"
+        self.url = f"{self.scheme}://127.0.0.1:{found[1]}"
         return self.url
 
     def close(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import ssl
 
 import pytest
 import yaml
@@ -20,7 +21,7 @@ EXPECTED = {
     "Service": {"demo-lock", "demo-lock-nodes", "demo-queue", "demo-queue-nodes", "demo-cache",
                 "demo-cache-nodes", "demo-redis", "demo-redis-1", "demo-redis-2",
                 "demo-prometheus"},
-    "ConfigMap": {"demo-peers", "demo-prometheus"},
+    "ConfigMap": {"demo-peers", "demo-prometheus", "demo-ca"},
     "Secret": {"demo-cluster", "demo-tokens", "demo-auth", "demo-redis"},
     "ServiceAccount": {"demo-nodes"},
     "PodDisruptionBudget": {"demo-lock", "demo-queue", "demo-cache", "demo-redis"},
@@ -100,6 +101,7 @@ def test_demo__each_member_has_a_volume_and_lock_pods_are_spread(
 
 @pytest.mark.smoke
 def test_demo__locks_queues_and_cache_work_with_the_client_token(demo: Cluster) -> None:
+    assert demo.status()["tls"]["mode"] == "require"
     api = demo.forwards
     session = api("POST", "/v1/sessions", {"ttl_ms": 30_000}).json["session"]
     body = {"session": session, "mode": "exclusive"}
@@ -145,8 +147,11 @@ def test_demo__prometheus_scrapes_all_eight_nodes(demo: Cluster, kubectl: Kubect
 
 
 def test_demo__service_of_each_role_responds(demo: Cluster, kubectl: Kubectl) -> None:
+    bundle = kubectl.get("-n", NAMESPACE, "configmap", "demo-ca")["data"]["ca.crt"]
+    context = ssl.create_default_context(cadata=bundle)
     for role in ROLES:
         with forwarded(kubectl, NAMESPACE, f"service/demo-{role}", HTTP_PORT) as url:
-            cluster = http("GET", f"{url}/v1/cluster", token=demo.token("client"))
+            secure = f"{url.replace('http:', 'https:')}/v1/cluster"
+            cluster = http("GET", secure, token=demo.token("client"), context=context)
             assert cluster.status == 200, cluster.body
             assert len(cluster.json["nodes"]) == 8

@@ -51,7 +51,7 @@ def test_bundle_with_only_an_intermediate__all_links_work_and_a_bad_renewal_is_r
         lambda: cluster.status()["redis"].get("state") == "replicated",
         300,
     )
-    make_pod(cluster, tls=True)
+    make_pod(cluster)
     for command in (("queue", "create", "orders"), ("cache", "put", "greeting", "hello")):
         kubectl("-n", NAMESPACE, "exec", POD, "--", "dss", *command)
 

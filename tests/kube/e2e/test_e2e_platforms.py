@@ -211,7 +211,8 @@ def test_node_port_services__reachable_with_the_sdk_and_reverted_without_a_resta
     kubectl, namespace
 ):
     cluster = Cluster(kubectl, "exposed", namespace)
-    cluster.apply(small_spec(redis={"replicas": 1}))
+    # The operator's certificates do not name a machine's address.
+    cluster.apply(small_spec(redis={"replicas": 1}, tls={"enabled": False}))
     cluster.wait_settled()
     before = uids(cluster)
     service = {"type": "NodePort", "annotations": {"example.com/owner": "a"}}

@@ -113,7 +113,7 @@ def files_of(*names):
 @contextlib.contextmanager
 def shop(cluster):
     """Run shop_clients.py, and yield a function that logs and returns the longest recent pause."""
-    make_pod(cluster, tls=True, memory="512Mi")
+    make_pod(cluster, memory="512Mi")
     cluster.kubectl("-n", NAMESPACE, "label", "pod", POD, "dss.io/test=clients")
     command, pipe = [kubectl_command(), "-n", NAMESPACE, "exec", "-i", POD, "--"], subprocess.PIPE
     program = Path(__file__).with_name("shop_clients.py")

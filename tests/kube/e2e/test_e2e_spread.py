@@ -24,7 +24,7 @@ def cluster(kubectl, operator, three_machines):
     found = Cluster(kubectl, "spread", NAMESPACE, "spread.dss.test")
     found.apply({
         "image": NODE_IMAGE, "queue": {"partitions": 4}, "healing": {"afterSeconds": 5},
-        "ingress": {"enabled": True, "host": found.host},
+        "ingress": {"enabled": True, "host": found.host, "plaintext": True},
     })  # fmt: skip
     found.wait_settled()
     yield found

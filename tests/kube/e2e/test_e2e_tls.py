@@ -27,7 +27,8 @@ def cluster(kubectl, operator):
     cluster = Cluster(kubectl, "safe", NAMESPACE, HOST)
     spec = small_spec(lock={}, queue={"partitions": 4}, cache={"capacityMiB": 16}, image=NODE_IMAGE)
     spec["monitoring"]["prometheus"]["enabled"] = True
-    cluster.apply(spec | {"ingress": {"enabled": True, "host": HOST}})
+    ingress = {"enabled": True, "host": HOST, "plaintext": True}
+    cluster.apply(spec | {"ingress": ingress, "tls": {"enabled": False}})
     cluster.wait_settled()
     make_pod(cluster)
     yield cluster
@@ -67,7 +68,7 @@ def test_enabling_tls_under_load__fails_no_client_and_does_not_restart_redis(clu
     assert tls(cluster)["mode"] == "allow"
     wait_until("the status names the client", lambda: tls(cluster).get("plaintextClients"))
     cluster.kubectl("-n", NAMESPACE, "delete", "pod", POD)
-    make_pod(cluster, tls=True)
+    make_pod(cluster)
     with clients(cluster, "allow to require") as failures:
         cluster.patch({"tls": {"mode": ""}})
     assert failures == []

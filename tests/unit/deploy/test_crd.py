@@ -50,9 +50,8 @@ def test_defaults__at_every_level_the_whole_literal() -> None:
     for path, schema in below(SPEC):
         if "[]" in path or path.startswith("spec.pod.affinity."):
             continue
-        assert ("default" in schema) == (
-            not path.startswith(("spec.image", "spec.redis.replicas", "spec.policies."))
-        ), path
+        unset = ("image", "redis.replicas", "policies.", "tls.enabled", "ingress.plaintext")
+        assert ("default" in schema) != path.removeprefix("spec.").startswith(unset), path
         if path == "spec.pod.affinity":
             continue
         for name, each in schema.get("properties", {}).items():

@@ -286,7 +286,17 @@ RULES: Final[Rules] = {
             "!self.enabled || self.host != ''",
             "spec.ingress.host: expected a host name when ingress.enabled is true",
             "host",
+        ),
+        # An ingress that an earlier CRD admitted stays valid, so that its manifest still applies.
+        _rule(
+            "!self.enabled || self.tls.secretName != '' || (has(self.plaintext) ? self.plaintext : "
+            "oldSelf.hasValue() && oldSelf.value().enabled && "
+            "oldSelf.value().tls.secretName == '' && !has(oldSelf.value().plaintext))",
+            "spec.ingress.tls.secretName: expected a certificate, or bearer tokens travel in "
+            "plaintext; if TLS ends in front of the ingress, set spec.ingress.plaintext: true",
+            "tls.secretName",
         )
+        | {"optionalOldSelf": True},
     ],
     "ingress.annotations": [
         _rule(

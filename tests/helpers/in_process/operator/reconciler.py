@@ -17,6 +17,7 @@ from dss_operator.clients.node_client import NodeError, Trust
 from dss_operator.cluster import ClusterReconciler, Deps
 from dss_operator.metrics import Metrics
 from dss_operator.observe.observe import Observer
+from dss_operator.resources.users import admit_existing_users
 from dss_operator.settings import Settings
 from helpers.fakes.kube_api import FakeApi
 
@@ -176,7 +177,11 @@ class Lab:
         self.process()
 
     def make(self, **spec: Any) -> None:
-        """Create the DSSCluster `demo`. By default, it has no Grafana and `redis_replicas`."""
+        """Create the DSSCluster `demo`. By default, it has `redis_replicas`, and no Grafana.
+
+        It also has no TLS unless `tls` is given, because only the nodes of tls.py support that.
+        """
+        spec.setdefault("tls", {"enabled": False})
         if spec.get("redis", {}).get("enabled", True):
             spec["redis"] = {"replicas": self.redis_replicas} | spec.get("redis", {})
         spec.setdefault("monitoring", {"grafana": {"enabled": False}})
@@ -208,6 +213,7 @@ class Lab:
             clock=self.clock,
             wall=self.clock.wall,
             new_secret=lambda: f"secret-{next(self.secrets)}-with-enough-characters",
+            admit_users=admit_existing_users,
         )
 
     # --- steps ---
