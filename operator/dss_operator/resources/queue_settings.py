@@ -64,6 +64,17 @@ def removed_settings(item: Item, declared: Object, live: Object) -> Object:
     }
 
 
+def partition_conflict(desired: Object, live: Object) -> str:
+    """Return why the queue's undeclared limits rule out the declared partitions, or ""."""
+    limits = [camel_case(key) for key in FLOW_CONTROL if (live | desired).get(key)]
+    if desired.get("partitions", 1) == 1 or not limits:
+        return ""
+    return (
+        "limits and fairness need one partition, and the queue has settings that this resource "
+        f"does not declare ({', '.join(limits)}). Unset them on the queue, or remove `partitions`"
+    )
+
+
 def _snake_case(value: Any) -> Any:
     if not isinstance(value, dict):
         return value

@@ -38,6 +38,7 @@ from dss_operator.resources.queue_settings import (
     describe_changes,
     describe_differences,
     describe_limits,
+    partition_conflict,
     removed_settings,
 )
 from dss_operator.resources.quotas import SIZES, Quotas, has_quota
@@ -168,16 +169,16 @@ class Queues:
         desired = removed_settings(item, declared, live) | declared
         # An undeclared history counts towards a quota, but only a declared maxBytes satisfies it.
         await self._quotas.check(name, before | {"max_bytes": None} | desired, live)
-        body = _changes(before, desired)
-        # The nodes let a worker change any other setting, which must not get it past a quota.
-        frozen = SIZES if has_quota(self._view, item.namespace) else ()
-        managed: Object = {"by": str(item), "settings": list(dict.fromkeys([*declared, *frozen]))}
+        conflict = partition_conflict(desired, live)
+        possible = {k: v for k, v in desired.items() if not (conflict and k == "partitions")}
+        body = _changes(before, possible)
+        managed: Object = {"by": str(item), "settings": self._frozen(item, declared, conflict)}
         if level >= ENFORCED_LEVEL or (live.get("managed") or {}).get("enforced"):
             managed["enforced"] = True
         can_manage = level >= MANAGED_LEVEL or "managed" in live
         if can_manage and (body or live.get("managed") != managed):
             # Until the queue is managed, a worker may change any setting after it has been read.
-            body = desired | {"managed": managed}
+            body = possible | {"managed": managed}
         after = before
         causes: dict[str, str] = {}
         if body or not live:
@@ -196,9 +197,21 @@ class Queues:
         self._quotas.record(item, after)
         if target and "dead_letter_queue" not in causes and not await self._api.get(target):
             causes["dead_letter_queue"] = NO_TARGET
+        if conflict:
+            causes["partitions"] = conflict
         if causes:
             raise NotReady("Refused", describe_differences(after, desired, causes))
         item.state = State("AsDeclared", f"the queue {name!r} has the declared settings")
+
+    def _frozen(self, item: Item, declared: Object, conflict: str) -> list[str]:
+        """Return the settings whose values in a worker's `queue_settings` the nodes must ignore."""
+        names = list(declared)
+        if has_quota(self._view, item.namespace):  # A worker must not get past the quota.
+            names += SIZES
+        # With several partitions, the nodes would refuse a limit, and the worker could not start.
+        if declared.get("partitions", 1) != 1 and not conflict:
+            names += FLOW_CONTROL
+        return list(dict.fromkeys(names))
 
     async def _write(self, name: str, live: Object, body: Object) -> tuple[Object, dict[str, str]]:
         """Apply as much of `body` as possible. Return the settings, and the cause of each refusal.

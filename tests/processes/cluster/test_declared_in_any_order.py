@@ -147,6 +147,9 @@ class Team:
         await self.check_ready(has_polled=True)
         resources = [(QUEUES, "new"), (QUEUES, self.dead), (USERS, "new")]
         self.states = [self.lab.ready(*resource) for resource in resources]
+        if "does not declare" in self.states[0].message:  # Follow the advice.
+            limits = {"rate": None, "fair": False, "key_max_in_flight": None}
+            await self.lab.nodes.change("PATCH", "", f"/v1/queues/{self.name}", "", limits)
         return {state.reason for state in self.states} == {"AsDeclared"} and self.done >= self.sent
 
 

@@ -40,7 +40,8 @@ def test_history_settings__are_applied_changed_kept_from_workers_and_reset(tmp_p
         found = []
         async for ready, history in apply_each(url, 7, HISTORY, {"historyMs": 60_000}, {}):
             changed = request("PATCH", f"{url}/v1/queues/mail", {"history_ms": 5_000}).body
-            assert (ready.reason, changed.get("history_ms")) == ("AsDeclared", history[0])
+            # A worker can change the setting only once the resource no longer declares it.
+            assert (ready.reason, changed.get("history_ms")) == ("AsDeclared", history[0] or 5_000)
             found.append(history)
         assert found == [(3_600_000, 1_000_000), (60_000, None), (None, None)]
 

@@ -90,7 +90,7 @@ async def _kmock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 def _demo(api: FakeApi) -> None:
-    spec = {"monitoring": {"grafana": {"enabled": False}}}
+    spec = {"monitoring": {"grafana": {"enabled": False}}, "tls": {"enabled": False}}
     meta = {"name": "demo", "namespace": "ns"}
     api.add("dssclusters", {"apiVersion": f"{GROUP}/{VERSION}", "metadata": meta, "spec": spec})
 

@@ -25,8 +25,8 @@ LISTED_KINDS = 10
 
 def _add(api: FakeApi, name: str, namespace: str = "ns") -> None:
     meta = {"name": name, "namespace": namespace}
-    off = {"grafana": {"enabled": False}}
-    resource = {"apiVersion": "dss.io/v1alpha1", "metadata": meta, "spec": {"monitoring": off}}
+    spec = {"monitoring": {"grafana": {"enabled": False}}, "tls": {"enabled": False}}
+    resource = {"apiVersion": "dss.io/v1alpha1", "metadata": meta, "spec": spec}
     api.add("dssclusters", resource)
 
 

@@ -84,6 +84,27 @@ async def test_resource_recreated_without_a_setting__keeps_it():
 
 
 @scenario
+async def test_partitions_conflict_with_an_undeclared_limit__it_stays_and_the_rest_applies():
+    lab = await resources_lab(image=ENFORCING)
+    lab.queues.patch("mail", max_in_flight=2)
+    lab.declare(QUEUES, "mail", settings={"partitions": 3, "maxLength": 5})
+    await lab.steps(2)
+    reason, message = lab.ready(QUEUES, "mail")
+    assert (reason, "does not declare (maxInFlight)" in message) == ("Refused", True)
+    found = lab.queues.settings("mail")
+    assert (found.max_in_flight, found.max_length) == (2, 5)
+
+
+@scenario
+async def test_several_partitions_declared__a_workers_limit_is_ignored_instead_of_refused():
+    lab = await resources_lab(image=ENFORCING)
+    lab.declare(QUEUES, "mail", settings={"partitions": 3})
+    await lab.steps(1)
+    lab.queues.patch("mail", max_in_flight=2)
+    assert lab.queues.settings("mail").max_in_flight is None
+
+
+@scenario
 async def test_reset_refused_at_first__is_retried():
     lab = await resources_lab(image=ENFORCING)
     lab.declare(QUEUES, "mail", settings={"maxInFlight": 2})
