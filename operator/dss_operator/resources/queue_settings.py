@@ -64,15 +64,30 @@ def removed_settings(item: Item, declared: Object, live: Object) -> Object:
     }
 
 
-def partition_conflict(desired: Object, live: Object) -> str:
-    """Return why the queue's undeclared limits rule out the declared partitions, or ""."""
-    limits = [camel_case(key) for key in FLOW_CONTROL if (live | desired).get(key)]
-    if desired.get("partitions", 1) == 1 or not limits:
-        return ""
-    return (
-        "limits and fairness need one partition, and the queue has settings that this resource "
-        f"does not declare ({', '.join(limits)}). Unset them on the queue, or remove `partitions`"
-    )
+def exclusions(settings: Object) -> dict[str, tuple[str, ...]]:
+    """Return the limits that the nodes refuse beside each of these settings."""
+    excluded: dict[str, tuple[str, ...]] = {}
+    if settings.get("partitions", 1) != 1:
+        excluded["partitions"] = FLOW_CONTROL
+    if settings.get("ordered"):
+        excluded["ordered"] = ("key_max_in_flight",)
+    if settings.get("fair") is False:
+        excluded["fair"] = ("key_rate", "key_max_in_flight")
+    return excluded
+
+
+def undeclared_conflicts(desired: Object, live: Object) -> dict[str, str]:
+    """Return the desired settings that the queue's undeclared limits rule out, with the remedy."""
+    causes = {}
+    for key, excluded in exclusions(desired).items():
+        if limits := [
+            camel_case(name) for name in excluded if name not in desired and live.get(name)
+        ]:
+            causes[key] = (
+                "that conflicts with settings of the queue that this resource does not declare "
+                f"({', '.join(limits)}). Unset them on the queue"
+            )
+    return causes
 
 
 def _snake_case(value: Any) -> Any:

@@ -38,8 +38,9 @@ from dss_operator.resources.queue_settings import (
     describe_changes,
     describe_differences,
     describe_limits,
-    partition_conflict,
+    exclusions,
     removed_settings,
+    undeclared_conflicts,
 )
 from dss_operator.resources.quotas import SIZES, Quotas, has_quota
 from dss_operator.state import Object
@@ -169,10 +170,10 @@ class Queues:
         desired = removed_settings(item, declared, live) | declared
         # An undeclared history counts towards a quota, but only a declared maxBytes satisfies it.
         await self._quotas.check(name, before | {"max_bytes": None} | desired, live)
-        conflict = partition_conflict(desired, live)
-        possible = {k: v for k, v in desired.items() if not (conflict and k == "partitions")}
+        conflicts = undeclared_conflicts(desired, live)
+        possible = {key: value for key, value in desired.items() if key not in conflicts}
         body = _changes(before, possible)
-        managed: Object = {"by": str(item), "settings": self._frozen(item, declared, conflict)}
+        managed: Object = {"by": str(item), "settings": self._frozen(item, declared, conflicts)}
         if level >= ENFORCED_LEVEL or (live.get("managed") or {}).get("enforced"):
             managed["enforced"] = True
         can_manage = level >= MANAGED_LEVEL or "managed" in live
@@ -197,20 +198,21 @@ class Queues:
         self._quotas.record(item, after)
         if target and "dead_letter_queue" not in causes and not await self._api.get(target):
             causes["dead_letter_queue"] = NO_TARGET
-        if conflict:
-            causes["partitions"] = conflict
+        causes |= conflicts
         if causes:
             raise NotReady("Refused", describe_differences(after, desired, causes))
         item.state = State("AsDeclared", f"the queue {name!r} has the declared settings")
 
-    def _frozen(self, item: Item, declared: Object, conflict: str) -> list[str]:
+    def _frozen(self, item: Item, declared: Object, conflicts: Collection[str]) -> list[str]:
         """Return the settings whose values in a worker's `queue_settings` the nodes must ignore."""
         names = list(declared)
         if has_quota(self._view, item.namespace):  # A worker must not get past the quota.
             names += SIZES
-        # With several partitions, the nodes would refuse a limit, and the worker could not start.
-        if declared.get("partitions", 1) != 1 and not conflict:
-            names += FLOW_CONTROL
+        # A worker could not start if the nodes refused its limit. A limit that the queue already
+        # has must stay open, so that an administrator can unset it.
+        if not conflicts:
+            for excluded in exclusions(declared).values():
+                names += excluded
         return list(dict.fromkeys(names))
 
     async def _write(self, name: str, live: Object, body: Object) -> tuple[Object, dict[str, str]]:
