@@ -17,7 +17,7 @@ from typing import Final
 
 from dss.base.levels import ENFORCED_LEVEL, MANAGED_LEVEL
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS
-from dss.deploy.resource_specs import QUEUE_KIND, DSSQueueSpec
+from dss.deploy.resource_specs import QUEUE_KIND, DSSQueueSpec, camel_case
 from dss.server.config.tokens import CLIENT
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event
@@ -38,9 +38,11 @@ from dss_operator.resources.queue_settings import (
     describe_changes,
     describe_differences,
     describe_limits,
-    with_removed,
+    exclusions,
+    removed_settings,
+    undeclared_conflicts,
 )
-from dss_operator.resources.quotas import Quotas
+from dss_operator.resources.quotas import SIZES, Quotas, has_quota
 from dss_operator.state import Object
 from dss_operator.status.ready import State
 
@@ -159,22 +161,25 @@ class Queues:
 
     async def _apply(self, item: Item, name: str) -> None:
         level = self._view.feature_level
-        declared = declared_settings(item.parse(DSSQueueSpec), level)
-        target = declared["dead_letter_queue"]
+        declared = declared_settings(item.parse(DSSQueueSpec))
+        target = declared.get("dead_letter_queue")
         if problem := admission_problem(self._view, item.namespace, CLIENT, filter(None, [target])):
             raise NotReady("Forbidden", f"spec.settings.deadLetterQueue: {problem}")
         live = await self._api.get(name)
-        await self._quotas.check(name, declared, live)
         before = self._complete(live)
-        desired = with_removed(declared, live)
-        body = _changes(before, desired)
-        managed: Object = {"by": str(item), "settings": list(declared)}
+        desired = removed_settings(item, declared, live) | declared
+        # An undeclared history counts towards a quota, but only a declared maxBytes satisfies it.
+        await self._quotas.check(name, before | {"max_bytes": None} | desired, live)
+        conflicts = undeclared_conflicts(desired, live)
+        possible = {key: value for key, value in desired.items() if key not in conflicts}
+        body = _changes(before, possible)
+        managed: Object = {"by": str(item), "settings": self._frozen(item, declared, conflicts)}
         if level >= ENFORCED_LEVEL or (live.get("managed") or {}).get("enforced"):
             managed["enforced"] = True
         can_manage = level >= MANAGED_LEVEL or "managed" in live
         if can_manage and (body or live.get("managed") != managed):
             # Until the queue is managed, a worker may change any setting after it has been read.
-            body = desired | {"managed": managed}
+            body = possible | {"managed": managed}
         after = before
         causes: dict[str, str] = {}
         if body or not live:
@@ -185,14 +190,30 @@ class Queues:
             if changes or not live or not item.status.get("ownsQueue"):
                 await item.emit(_change_event(item, before if live else None, changes))
         item.status["ownsQueue"] = True
+        # A removed setting stays on record until the nodes have accepted its default.
+        recorded = declared | _changes(after, desired)
+        item.status["declaredSettings"] = sorted(map(camel_case, recorded))
         await set_finalizer(self._kube, item, present=item.field("reclaim") == "Delete")
         item.status["limits"] = describe_limits(after)
         self._quotas.record(item, after)
         if target and "dead_letter_queue" not in causes and not await self._api.get(target):
             causes["dead_letter_queue"] = NO_TARGET
+        causes |= conflicts
         if causes:
             raise NotReady("Refused", describe_differences(after, desired, causes))
         item.state = State("AsDeclared", f"the queue {name!r} has the declared settings")
+
+    def _frozen(self, item: Item, declared: Object, conflicts: Collection[str]) -> list[str]:
+        """Return the settings whose values in a worker's `queue_settings` the nodes must ignore."""
+        names = list(declared)
+        if has_quota(self._view, item.namespace):  # A worker must not get past the quota.
+            names += SIZES
+        # A worker could not start if the nodes refused its limit. A limit that the queue already
+        # has must stay open, so that an administrator can unset it.
+        if not conflicts:
+            for excluded in exclusions(declared).values():
+                names += excluded
+        return list(dict.fromkeys(names))
 
     async def _write(self, name: str, live: Object, body: Object) -> tuple[Object, dict[str, str]]:
         """Apply as much of `body` as possible. Return the settings, and the cause of each refusal.
