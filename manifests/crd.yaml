@@ -1270,7 +1270,7 @@ spec:
                 properties:
                   enabled:
                     type: boolean
-                    description: Create an Ingress. Requires a host.
+                    description: Create an Ingress. Requires a host, and tls.secretName or plaintext.
                     default: false
                   host:
                     type: string
@@ -1321,14 +1321,25 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.ingress.tls.secretName: expected lower-case letters, digits,
                             ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: A Secret of type kubernetes.io/tls. Empty means plain HTTP.
+                        description: A Secret of type kubernetes.io/tls, for the ingress's host.
                         default: ''
                     default:
                       secretName: ''
+                  plaintext:
+                    type: boolean
+                    description: Allow an Ingress without a certificate, as behind a load balancer that
+                      terminates TLS. Otherwise such an Ingress exposes bearer tokens and data.
                 x-kubernetes-validations:
                 - rule: '!self.enabled || self.host != '''''
                   message: 'spec.ingress.host: expected a host name when ingress.enabled is true'
                   fieldPath: .host
+                - rule: '!self.enabled || self.tls.secretName != '''' || (has(self.plaintext) ? self.plaintext
+                    : oldSelf.hasValue() && oldSelf.value().enabled && oldSelf.value().tls.secretName
+                    == '''' && !has(oldSelf.value().plaintext))'
+                  message: 'spec.ingress.tls.secretName: expected a certificate, or bearer tokens travel
+                    in plaintext; if TLS ends in front of the ingress, set spec.ingress.plaintext: true'
+                  fieldPath: .tls.secretName
+                  optionalOldSelf: true
                 default:
                   enabled: false
                   host: ''
@@ -1516,8 +1527,8 @@ spec:
                 properties:
                   enabled:
                     type: boolean
-                    description: Use TLS. A running cluster changes over by rolling restarts.
-                    default: false
+                    description: Use TLS. A running cluster changes over by rolling restarts. If absent,
+                      a new cluster gets TLS, and an existing, recreated or restored one keeps its setting.
                   mode:
                     type: string
                     enum:
@@ -1593,7 +1604,6 @@ spec:
                       means 24h.
                     default: ''
                 default:
-                  enabled: false
                   mode: ''
                   secretName: ''
                   secretNames:
@@ -2714,7 +2724,6 @@ spec:
                 overlapSeconds: 600
                 namespaces: []
               tls:
-                enabled: false
                 mode: ''
                 secretName: ''
                 secretNames:

@@ -25,12 +25,29 @@ spec:
       - dssbackups.dss.io
       - dssqueues.dss.io
       - dssusers.dss.io
+    - apiGroups:
+      - ''
+      apiVersions:
+      - '*'
+      operations:
+      - DELETE
+      resources:
+      - namespaces
+  matchConditions:
+  - name: protected
+    expression: request.kind.kind != 'Namespace' || (!has(oldObject.metadata.deletionTimestamp) && has(oldObject.metadata.labels)
+      && 'app.kubernetes.io/name' in oldObject.metadata.labels && oldObject.metadata.labels['app.kubernetes.io/name']
+      == 'dss-operator')
   validations:
-  - expression: 'false'
+  - expression: request.kind.kind != 'CustomResourceDefinition'
     reason: Forbidden
     message: 'deleting this CRD would delete every DSSCluster, DSSBackup, DSSQueue or DSSUser in all
       namespaces. To delete it anyway, first run: kubectl delete validatingadmissionpolicies,validatingadmissionpolicybindings
       -l app.kubernetes.io/name=dss-operator'
+  - expression: request.kind.kind != 'Namespace'
+    reason: Forbidden
+    message: 'deleting this namespace would delete every DSSCluster and volume in it. To delete it anyway,
+      first run: kubectl delete validatingadmissionpolicies,validatingadmissionpolicybindings -l app.kubernetes.io/name=dss-operator'
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

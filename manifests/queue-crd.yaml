@@ -73,16 +73,16 @@ spec:
                 description: With Delete, deleting this resource deletes the queue and its messages.
                 default: Retain
               settings:
-                description: The user-configurable settings of a queue. Times are in milliseconds.
+                description: The settings that this resource manages. The queue keeps those that were
+                  never declared here, and removing a declared one restores its default.
                 type: object
                 properties:
                   visibilityMs:
                     type: integer
                     minimum: 1
                     maximum: 43200000
-                    default: 30000
                     description: 'The default visibility timeout in ms: how long a received message
-                      is hidden from other consumers.'
+                      is hidden from other consumers. A new queue has 30000.'
                     format: int64
                   maxDeliveries:
                     type: integer
@@ -90,24 +90,21 @@ spec:
                     maximum: 1000
                     description: A message becomes a dead letter after this many failed attempts. A
                       delivery that the consumer releases unprocessed does not count as an attempt.
-                      If absent, the resource does not manage this setting. Removing it restores the
-                      default.
+                      A new queue has 20.
                     format: int64
                   maxLength:
                     type: integer
                     minimum: 1
                     maximum: 10000000
-                    default: 10000000
                     description: The maximum number of messages, excluding dead letters. Further sends
-                      fail with `queue_full`.
+                      fail with `queue_full`. A new queue has 10000000.
                     format: int64
                   maxDeadLetters:
                     type: integer
                     minimum: 0
                     maximum: 10000000
-                    default: 10000000
                     description: The maximum number of dead letters. The oldest are dropped beyond it,
-                      so that neglected failures cannot block the queue.
+                      so that neglected failures cannot block the queue. A new queue has 10000000.
                     format: int64
                   deadLetterQueue:
                     type: string
@@ -119,20 +116,17 @@ spec:
                     type: boolean
                     description: 'Enforce FIFO order per key: a message is delivered only after all
                       earlier messages with its key have left the queue. Only a queue that a DSSQueue
-                      declares can change this setting. If absent, the resource does not manage this
-                      setting. Removing it changes nothing.'
+                      declares can change this setting. Removing it from the resource changes nothing.'
                   dedupWindowMs:
                     type: integer
                     minimum: 1000
                     maximum: 86400000
-                    default: 300000
-                    description: How long a `dedup_id` is remembered, in ms.
+                    description: How long a `dedup_id` is remembered, in ms. A new queue has 300000.
                     format: int64
                   paused:
                     type: boolean
                     description: If true, no messages are delivered. All other operations still work.
-                      If absent, the resource does not manage this setting. Removing it restores the
-                      default.
+                      A new queue has false.
                   expiresMs:
                     type: integer
                     minimum: 60000
@@ -155,7 +149,7 @@ spec:
                     description: How many of the cluster's partitions the queue uses. Only a queue that
                       a DSSQueue declares can change this setting. A new queue has one by default, which
                       makes it FIFO within a priority. A queue that reports null uses all partitions.
-                      If absent, the resource does not manage this setting. Removing it changes nothing.
+                      Removing it from the resource changes nothing.
                     format: int64
                   maxInFlight:
                     type: integer
@@ -193,9 +187,8 @@ spec:
                     - count
                   fair:
                     type: boolean
-                    default: false
                     description: Among the messages of the highest priority, deliver one of the key
-                      that has the fewest leases. The keys share a `rate` equally.
+                      that has the fewest leases. The keys share a `rate` equally. A new queue has false.
                   keyMaxInFlight:
                     type: integer
                     minimum: 1
@@ -303,6 +296,11 @@ spec:
               ownsQueue:
                 type: boolean
                 description: True once this resource manages the queue.
+              declaredSettings:
+                type: array
+                description: The settings that are reset if the spec no longer has them.
+                items:
+                  type: string
               limits:
                 type: string
                 description: A summary of the applied flow control.

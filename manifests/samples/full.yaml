@@ -116,7 +116,6 @@ spec:
     overlapSeconds: 600
     namespaces: []
   tls:
-    enabled: false
     mode: ''
     secretName: ''
     secretNames:

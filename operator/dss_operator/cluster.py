@@ -18,7 +18,7 @@ import asyncio
 import logging
 import random
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Final
 
@@ -47,9 +47,10 @@ from dss_operator.changes.sampler import Sampler, lock_disruption
 from dss_operator.changes.secret_cache import SecretCache
 from dss_operator.changes.stages import next_stages, refresh_mounted_files, render_stages
 from dss_operator.changes.tls import reconcile_tls, trust_of
+from dss_operator.changes.tls_default import plaintext_warnings, plan_tls_records, with_tls_setting
 from dss_operator.changes.token_rotation import TokenRotation
 from dss_operator.changes.tokens import UserTokens, supports_viewers
-from dss_operator.changes.view import ClusterView, view_of
+from dss_operator.changes.view import ClusterView, current_view, view_of
 from dss_operator.clients.events import Event, EventRecorder
 from dss_operator.clients.kube import CLUSTERS, ApiError, Kube, LeaseNotHeld
 from dss_operator.clients.lease import Leadership
@@ -114,6 +115,8 @@ class Deps(msgspec.Struct, frozen=True, kw_only=True):
     wall: Callable[[], float]
     """Returns Unix time in seconds."""
     new_secret: Callable[[], str]
+    admit_users: Callable[[Deps, ClusterView], Awaitable[None]]
+    """Declares the tokens that DSSUsers already have, for a cluster that has never been ready."""
 
 
 class ClusterReconciler:
@@ -308,7 +311,7 @@ class ClusterReconciler:
         self._resource = resource
         self._outcome.interrupted = True  # cleared when this reconcile completes
         self._resource = resource = await self._record_ownership(resource)
-        tls = resource.spec is not None and resource.spec.tls.enabled
+        tls = resource.spec is not None and resource.spec.tls.enabled is not False
         self._observed = observed = await deps.observer.observe(self.namespace, self.name, tls=tls)
         self._observed_at = deps.clock()
         ref = ClusterRef(name=self.name, namespace=self.namespace, uid=resource.uid)
@@ -355,8 +358,21 @@ class ClusterReconciler:
 
     async def _converge(self, resource: Resource, observed: Observed) -> None:
         """Advance upgrades and scaling, apply the desired state, and restart outdated pods."""
-        kube, context = self._deps.kube, self._new_context(resource, observed)
+        kube, written = self._deps.kube, resource.spec
+        assert written is not None
+        try:
+            spec = await with_tls_setting(kube, resource, observed)
+        except ConfigProblem as problem:
+            self._refuse_spec(resource, problem)
+            return
+        resource = msgspec.structs.replace(resource, spec=spec)
+        context = self._new_context(resource, observed)
         findings = context.findings
+        findings.plaintext = plaintext_warnings(written, spec)
+        if not context.ever_ready and spec.auth.enabled:
+            # Running applications retry at once, so the nodes' first token list must admit them.
+            users = self._user_tokens.load(context)
+            await self._deps.admit_users(self._deps, current_view(context, self._nodes, users))
         viewers = await supports_viewers(context, generated="viewer" in self._secrets.tokens)
         await self._rotation.advance(context, resource.annotations, self._secrets.tokens)
         tokens = await self._user_tokens.reconcile(context, self._rotation, viewers=viewers)
@@ -386,8 +402,7 @@ class ClusterReconciler:
             rendered = [*tls.objects, *secrets, *render_stages(context, stages)]
         except ConfigProblem as problem:
             # The current member counts may be incompatible with the rest of a changed spec.
-            self._resource = msgspec.structs.replace(resource, spec_error=str(problem))
-            self._outcome = Outcome()
+            self._refuse_spec(resource, problem)
             return
         rendered = [with_reclaim_policy(context.spec, ref, obj) for obj in rendered]
         desired = desired_state(rendered, observed, forming=not context.ever_ready)
@@ -397,6 +412,7 @@ class ClusterReconciler:
         ]
         actions = plan(desired.objects, observed, resource.uid)
         actions += plan_expansions(rendered, observed) + plan_image_records(self.name, observed)
+        actions += plan_tls_records(spec, observed)
         if resource.paused:
             self._outcome = Outcome(skipped=len(actions))
             return
@@ -412,6 +428,10 @@ class ClusterReconciler:
             await refresh_mounted_files(context, kube)
         elif not findings.members_changed:
             await self._roll(context)
+
+    def _refuse_spec(self, resource: Resource, problem: ConfigProblem) -> None:
+        self._resource = msgspec.structs.replace(resource, spec_error=str(problem))
+        self._outcome = Outcome()
 
     def _new_context(self, resource: Resource, observed: Observed) -> ReconcileContext:
         assert resource.spec is not None

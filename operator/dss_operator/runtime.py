@@ -25,6 +25,7 @@ from dss_operator.metrics import Metrics
 from dss_operator.observe.observe import Observer
 from dss_operator.plan.crd_protection import protect_crd
 from dss_operator.resources.controller import ResourceController
+from dss_operator.resources.users import admit_existing_users
 from dss_operator.settings import Settings
 from dss_operator.state import FIELD_MANAGER
 
@@ -82,6 +83,7 @@ class Runtime:
             clock=time.monotonic,
             wall=time.time,
             new_secret=lambda: secrets.token_urlsafe(SECRET_BYTES),
+            admit_users=admit_existing_users,
         )
         self._clusters: dict[tuple[str, str], ClusterReconciler] = {}
         self._tasks = TaskSet()

@@ -1105,7 +1105,7 @@ spec:
                 properties:
                   enabled:
                     type: boolean
-                    description: Create an Ingress. Requires a host.
+                    description: Create an Ingress. Requires a host, and tls.secretName or plaintext.
                     default: false
                   host:
                     type: string
@@ -1153,14 +1153,21 @@ spec:
                         x-kubernetes-validations:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.ingress.tls.secretName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: A Secret of type kubernetes.io/tls. Empty means plain HTTP.
+                        description: A Secret of type kubernetes.io/tls, for the ingress's host.
                         default: ''
                     default:
                       secretName: ''
+                  plaintext:
+                    type: boolean
+                    description: Allow an Ingress without a certificate, as behind a load balancer that terminates TLS. Otherwise such an Ingress exposes bearer tokens and data.
                 x-kubernetes-validations:
                 - rule: '!self.enabled || self.host != '''''
                   message: 'spec.ingress.host: expected a host name when ingress.enabled is true'
                   fieldPath: .host
+                - rule: '!self.enabled || self.tls.secretName != '''' || (has(self.plaintext) ? self.plaintext : oldSelf.hasValue() && oldSelf.value().enabled && oldSelf.value().tls.secretName == '''' && !has(oldSelf.value().plaintext))'
+                  message: 'spec.ingress.tls.secretName: expected a certificate, or bearer tokens travel in plaintext; if TLS ends in front of the ingress, set spec.ingress.plaintext: true'
+                  fieldPath: .tls.secretName
+                  optionalOldSelf: true
                 default:
                   enabled: false
                   host: ''
@@ -1337,8 +1344,7 @@ spec:
                 properties:
                   enabled:
                     type: boolean
-                    description: Use TLS. A running cluster changes over by rolling restarts.
-                    default: false
+                    description: Use TLS. A running cluster changes over by rolling restarts. If absent, a new cluster gets TLS, and an existing, recreated or restored one keeps its setting.
                   mode:
                     type: string
                     enum:
@@ -1405,7 +1411,6 @@ spec:
                     description: How long clients get to load a new CA before the nodes use it. Empty means 24h.
                     default: ''
                 default:
-                  enabled: false
                   mode: ''
                   secretName: ''
                   secretNames:
@@ -2490,7 +2495,6 @@ spec:
                 overlapSeconds: 600
                 namespaces: []
               tls:
-                enabled: false
                 mode: ''
                 secretName: ''
                 secretNames:
@@ -3389,35 +3393,32 @@ spec:
                 description: With Delete, deleting this resource deletes the queue and its messages.
                 default: Retain
               settings:
-                description: The user-configurable settings of a queue. Times are in milliseconds.
+                description: The settings that this resource manages. The queue keeps those that were never declared here, and removing a declared one restores its default.
                 type: object
                 properties:
                   visibilityMs:
                     type: integer
                     minimum: 1
                     maximum: 43200000
-                    default: 30000
-                    description: 'The default visibility timeout in ms: how long a received message is hidden from other consumers.'
+                    description: 'The default visibility timeout in ms: how long a received message is hidden from other consumers. A new queue has 30000.'
                     format: int64
                   maxDeliveries:
                     type: integer
                     minimum: 1
                     maximum: 1000
-                    description: A message becomes a dead letter after this many failed attempts. A delivery that the consumer releases unprocessed does not count as an attempt. If absent, the resource does not manage this setting. Removing it restores the default.
+                    description: A message becomes a dead letter after this many failed attempts. A delivery that the consumer releases unprocessed does not count as an attempt. A new queue has 20.
                     format: int64
                   maxLength:
                     type: integer
                     minimum: 1
                     maximum: 10000000
-                    default: 10000000
-                    description: The maximum number of messages, excluding dead letters. Further sends fail with `queue_full`.
+                    description: The maximum number of messages, excluding dead letters. Further sends fail with `queue_full`. A new queue has 10000000.
                     format: int64
                   maxDeadLetters:
                     type: integer
                     minimum: 0
                     maximum: 10000000
-                    default: 10000000
-                    description: The maximum number of dead letters. The oldest are dropped beyond it, so that neglected failures cannot block the queue.
+                    description: The maximum number of dead letters. The oldest are dropped beyond it, so that neglected failures cannot block the queue. A new queue has 10000000.
                     format: int64
                   deadLetterQueue:
                     type: string
@@ -3426,17 +3427,16 @@ spec:
                     description: The queue that receives failed messages. If absent, they stay in this queue as dead letters.
                   ordered:
                     type: boolean
-                    description: 'Enforce FIFO order per key: a message is delivered only after all earlier messages with its key have left the queue. Only a queue that a DSSQueue declares can change this setting. If absent, the resource does not manage this setting. Removing it changes nothing.'
+                    description: 'Enforce FIFO order per key: a message is delivered only after all earlier messages with its key have left the queue. Only a queue that a DSSQueue declares can change this setting. Removing it from the resource changes nothing.'
                   dedupWindowMs:
                     type: integer
                     minimum: 1000
                     maximum: 86400000
-                    default: 300000
-                    description: How long a `dedup_id` is remembered, in ms.
+                    description: How long a `dedup_id` is remembered, in ms. A new queue has 300000.
                     format: int64
                   paused:
                     type: boolean
-                    description: If true, no messages are delivered. All other operations still work. If absent, the resource does not manage this setting. Removing it restores the default.
+                    description: If true, no messages are delivered. All other operations still work. A new queue has false.
                   expiresMs:
                     type: integer
                     minimum: 60000
@@ -3453,7 +3453,7 @@ spec:
                     type: integer
                     minimum: 1
                     maximum: 256
-                    description: How many of the cluster's partitions the queue uses. Only a queue that a DSSQueue declares can change this setting. A new queue has one by default, which makes it FIFO within a priority. A queue that reports null uses all partitions. If absent, the resource does not manage this setting. Removing it changes nothing.
+                    description: How many of the cluster's partitions the queue uses. Only a queue that a DSSQueue declares can change this setting. A new queue has one by default, which makes it FIFO within a priority. A queue that reports null uses all partitions. Removing it from the resource changes nothing.
                     format: int64
                   maxInFlight:
                     type: integer
@@ -3488,8 +3488,7 @@ spec:
                     - count
                   fair:
                     type: boolean
-                    default: false
-                    description: Among the messages of the highest priority, deliver one of the key that has the fewest leases. The keys share a `rate` equally.
+                    description: Among the messages of the highest priority, deliver one of the key that has the fewest leases. The keys share a `rate` equally. A new queue has false.
                   keyMaxInFlight:
                     type: integer
                     minimum: 1
@@ -3592,6 +3591,11 @@ spec:
               ownsQueue:
                 type: boolean
                 description: True once this resource manages the queue.
+              declaredSettings:
+                type: array
+                description: The settings that are reset if the spec no longer has them.
+                items:
+                  type: string
               limits:
                 type: string
                 description: A summary of the applied flow control.

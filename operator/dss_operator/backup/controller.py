@@ -24,6 +24,7 @@ from dss.deploy.kube.override_checks import template_problems
 from dss.deploy.model import DSSCluster
 from dss_operator.backup import adoption, destination, report
 from dss_operator.backup.runs import STOP_DEADLINE_S, Run, run_of
+from dss_operator.changes.tls_default import record_for_restore
 from dss_operator.clients.events import Event, event_body
 from dss_operator.clients.kube import CLUSTERS, EVENTS, PODS, Api, ApiError, LeaseNotHeld
 from dss_operator.cluster import Deps
@@ -294,6 +295,8 @@ class BackupController:
         ):
             return State("Refused", "; ".join(problems))
         backup = msgspec.structs.replace(backup, https=uses_https(cluster))
+        if spec.to.claim_name:
+            await record_for_restore(self._kube, cluster, spec.to.claim_name)
         if spec.schedule:
             desired = backup_cron_job(
                 backup, await self._with_running_image(namespace, cluster.spec)

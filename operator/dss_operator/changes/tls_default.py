@@ -10,9 +10,10 @@ A new cluster gets TLS. Any other cluster keeps its setting, from the first sour
 2. The record on the nodes' PVCs.
 3. The endpoints in the Secrets of the namespace's DSSUsers.
 4. What the previous cluster has left: TLS Secrets, or else only volumes or other Secrets.
+5. The records on the PVC of `restoreFrom`, which each DSSBackup keeps for its cluster.
 
-The last two apply only to a cluster that has volumes or is restored. A restore without any source
-is refused. The status is no source, because it can be lost.
+The last three apply only to a cluster that has volumes or is restored. A restore without any
+source is refused. The status is no source, because it can be lost.
 """
 
 from __future__ import annotations
@@ -32,9 +33,12 @@ from dss_operator.clients.node_client import member_of
 from dss_operator.plan.plan import decoded_secret
 from dss_operator.plan.pvcs import is_bound, pvcs_of
 from dss_operator.state import Action, Object, Observed, Resource, owner_uid
+from dss_operator.status.conditions import uses_https
 
 TLS_ENABLED: Final = "dss.io/tls-enabled"
 """The annotation on the nodes' PVCs with the cluster's setting. It outlives the DSSCluster."""
+_BACKED_UP: Final = "tls-enabled.dss.io/"
+"""With a cluster's name, the annotation with its setting on the PVC that holds its backups."""
 _USERS: Final = Api(CLUSTERS.api_version, USER_KIND, "dssusers")
 
 
@@ -43,7 +47,7 @@ async def with_tls_setting(kube: Kube, resource: Resource, observed: Observed) -
 
     Raises:
         ConfigProblem: the cluster is being restored, and its previous setting is unknown.
-        ApiError: the DSSUsers could not be read.
+        ApiError: the DSSUsers or a PVC could not be read.
     """
     spec = resource.spec
     assert spec is not None
@@ -58,6 +62,8 @@ async def with_tls_setting(kube: Kube, resource: Resource, observed: Observed) -
         enabled = await _of_users(kube, resource)
         if enabled is None:
             enabled = _of_retained_objects(resource.name, observed)
+    if enabled is None and spec.restore_from.claim_name:
+        enabled = await _of_backups(kube, resource.namespace, spec.restore_from.claim_name)
     if enabled is None and is_restore:
         raise ConfigProblem(
             "spec.tls.enabled: expected a value with restoreFrom, because the previous cluster's "
@@ -75,6 +81,15 @@ def plan_tls_records(spec: DSSCluster, observed: Observed) -> list[Action]:
         for pvc in _volumes(spec.name, observed)
         if _record(pvc) != value
     ]
+
+
+async def record_for_restore(kube: Kube, cluster: Resource, claim_name: str) -> None:
+    """Record a cluster's setting on the PVC that holds its backups."""
+    key, value = _BACKED_UP + cluster.name, "true" if uses_https(cluster) else "false"
+    for pvc in await kube.list(PVCS, cluster.namespace, name=claim_name):
+        if _annotations(pvc).get(key) != value:
+            patch = {"metadata": {"annotations": {key: value}}}
+            await kube.merge(PVCS, cluster.namespace, claim_name, patch)
 
 
 def plaintext_warnings(written: DSSCluster, effective: DSSCluster) -> list[str]:
@@ -133,6 +148,17 @@ async def _of_users(kube: Kube, resource: Resource) -> bool | None:
     return "https" in schemes if len(schemes) == 1 else None
 
 
+async def _of_backups(kube: Kube, namespace: str, claim_name: str) -> bool | None:
+    """Return the setting of the clusters that back up to a PVC, or None unless they all agree."""
+    records = {
+        value
+        for pvc in await kube.list(PVCS, namespace, name=claim_name)
+        for key, value in _annotations(pvc).items()
+        if key.startswith(_BACKED_UP)
+    }
+    return records != {"false"} if len(records) == 1 else None
+
+
 def _of_retained_objects(cluster: str, observed: Observed) -> bool | None:
     secrets = {name for kind, name in observed.owned if kind == "Secret"}
     if not secrets.isdisjoint(tls_secret_names(cluster)):
@@ -147,7 +173,11 @@ def _volumes(cluster: str, observed: Observed) -> list[Object]:
 
 
 def _record(pvc: Object) -> str:
-    return str((pvc["metadata"].get("annotations") or {}).get(TLS_ENABLED, ""))
+    return _annotations(pvc).get(TLS_ENABLED, "")
+
+
+def _annotations(pvc: Object) -> dict[str, str]:
+    return pvc["metadata"].get("annotations") or {}
 
 
 def _stays(obj: Object) -> bool:

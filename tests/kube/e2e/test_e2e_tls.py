@@ -8,11 +8,12 @@ from e2e_backups import plugin
 from e2e_clients import POD, clients, make_pod
 from e2e_dss import Cluster, small_spec
 from e2e_faults import ingress_url
-from e2e_kubectl import log
+from e2e_kubectl import forwarded, log
 from e2e_operator import NODE_IMAGE
 
 from helpers.processes.openssl_ca import OpensslCa
 from helpers.waiting import wait_until
+from tools.cluster.http import http
 
 pytestmark = pytest.mark.kube
 
@@ -121,14 +122,14 @@ def test_switch_to_the_users_secrets_under_load__fails_no_client(cluster, tmp_pa
 
 
 def test_prometheus_the_ingress_and_the_plugin__reach_nodes_that_require_tls(cluster):
-    query = "http://safe-prometheus:9090/api/v1/query?query=sum(up%7Bnode!=%22%22%7D)"
-    program = f"import urllib.request as r; print(r.urlopen({query!r}).read().decode())"
+    query = "/api/v1/query?query=sum(up%7Bnode!=%22%22%7D)"
 
     def nodes_up():
-        result = json.loads(in_pod(cluster, "python", "-c", program).stdout)["data"]["result"]
+        result = http("GET", url + query).json["data"]["result"]
         return result and result[0]["value"][1] == "8"
 
-    wait_until("Prometheus scrapes all nodes", nodes_up, 120)
+    with forwarded(cluster.kubectl, NAMESPACE, "service/safe-prometheus", 9090) as url:
+        wait_until("Prometheus scrapes all nodes", nodes_up, 120)
     if ingress_url():
         assert cluster.api("GET", "/v1/locks").status == 200
     log(plugin_output(cluster, "status"))
