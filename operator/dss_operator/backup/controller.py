@@ -296,7 +296,7 @@ class BackupController:
             return State("Refused", "; ".join(problems))
         backup = msgspec.structs.replace(backup, https=uses_https(cluster))
         if spec.to.claim_name:
-            await record_for_restore(self._kube, cluster, spec.to.claim_name)
+            await record_for_restore(self._kube, cluster, spec.to.claim_name, enabled=backup.https)
         if spec.schedule:
             desired = backup_cron_job(
                 backup, await self._with_running_image(namespace, cluster.spec)

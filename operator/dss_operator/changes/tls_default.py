@@ -33,7 +33,6 @@ from dss_operator.clients.node_client import member_of
 from dss_operator.plan.plan import decoded_secret
 from dss_operator.plan.pvcs import is_bound, pvcs_of
 from dss_operator.state import Action, Object, Observed, Resource, owner_uid
-from dss_operator.status.conditions import uses_https
 
 TLS_ENABLED: Final = "dss.io/tls-enabled"
 """The annotation on the nodes' PVCs with the cluster's setting. It outlives the DSSCluster."""
@@ -83,9 +82,11 @@ def plan_tls_records(spec: DSSCluster, observed: Observed) -> list[Action]:
     ]
 
 
-async def record_for_restore(kube: Kube, cluster: Resource, claim_name: str) -> None:
+async def record_for_restore(
+    kube: Kube, cluster: Resource, claim_name: str, *, enabled: bool
+) -> None:
     """Record a cluster's setting on the PVC that holds its backups."""
-    key, value = _BACKED_UP + cluster.name, "true" if uses_https(cluster) else "false"
+    key, value = _BACKED_UP + cluster.name, "true" if enabled else "false"
     for pvc in await kube.list(PVCS, cluster.namespace, name=claim_name):
         if _annotations(pvc).get(key) != value:
             patch = {"metadata": {"annotations": {key: value}}}

@@ -74,7 +74,8 @@ GRANTS: Final = (
     Grant("", "pods/binding", ("create",), "place a moved member that has a network volume"),
     Grant(
         "", "persistentvolumeclaims", ("list", "patch", "delete"),
-        "explain Pending pods; expand volumes; record the node image; remove Argo CD's label; "
+        "explain Pending pods; expand volumes; record the node image and the TLS setting; "
+        "remove Argo CD's label; "
         "delete PVCs on lost machines, unbound PVCs with an outdated spec, and the PVC of a moved "
         "member or a removed Redis standby; tie a moved member's new PVC to its machine",
     ),

@@ -4,6 +4,7 @@ import pytest
 
 from dss_operator.changes.tls_default import TLS_ENABLED
 from dss_operator.plan.plan import encoded_secret
+from helpers.in_process.operator.backups import BackupLab
 from helpers.in_process.operator.changes import NEW, scenario
 from helpers.in_process.operator.reconciler import NS
 from helpers.in_process.operator.tls import TlsLab, serving
@@ -155,6 +156,17 @@ async def test_restore_with_only_its_users_left__follows_their_endpoints(enabled
     lab = TlsLab(**UNSET, **RESTORE)
     add_user(lab, "shop", "https" if enabled else "http")
     add_user(lab, "unrelated", "http" if enabled else "https", cluster="other")
+    assert await first_modes(lab) == MODES[enabled]
+
+
+@both_settings
+@scenario
+async def test_restore_from_the_pvc_of_a_dssbackup__has_the_setting_of_its_cluster(enabled):
+    backup = BackupLab(await serving(tls={"enabled": enabled}), to={"claimName": "saved"})
+    backup.add_claim("saved")
+    await backup.reconcile()
+    lab = TlsLab(**UNSET, restoreFrom={"claimName": "saved", "path": "made"})
+    lab.api.add(PVCS, backup.api.get(PVCS, "saved"))
     assert await first_modes(lab) == MODES[enabled]
 
 
