@@ -99,7 +99,8 @@ class TlsLab(ChangesLab):
         return datetime.fromtimestamp(self.clock.wall(), UTC)
 
     def modes(self):
-        return {tls_mode_of(pod) for m, pod in self.nodes.pods().items() if "redis" not in m}
+        pods = self.nodes.pods().items()
+        return {tls_mode_of(pod) for m, pod in pods if m.startswith(("lock", "queue", "cache"))}
 
     def bundle(self):
         """Return the CAs in the clients' ConfigMap."""
