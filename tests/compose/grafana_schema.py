@@ -44,6 +44,9 @@ DATASOURCES = closed(
                     "uid": {"type": "string", "pattern": "^[A-Za-z0-9_-]{1,40}$"},
                     "isDefault": FLAG,
                     "editable": FLAG,
+                    "basicAuth": FLAG,
+                    "basicAuthUser": TEXT,
+                    "secureJsonData": closed({"basicAuthPassword": TEXT}, {}),
                     "jsonData": closed(
                         {}, {"timeInterval": {"type": "string", "pattern": "^[0-9]+(ms|s|m)$"}}
                     ),

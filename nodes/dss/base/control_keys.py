@@ -54,3 +54,18 @@ def is_message_chunk(key: str) -> bool:
 def is_needed_by_tasks(key: str) -> bool:
     """Return True for a key that every backup includes."""
     return is_control_key(key) or (is_message_chunk(key) and not key.startswith(_OTHER_PREFIXES))
+
+
+def is_deleted_by_tasks(key: str) -> bool:
+    """Return True for a part of a chord or of a large message, which its tasks delete at their end.
+
+    A chord's `finished` mark is not such a part. It lasts until it expires.
+    """
+    if "chord/" in key:
+        return is_needed_by_tasks(key) and not is_finished_chord(key)
+    return "message/" in key and is_needed_by_tasks(key)
+
+
+def is_finished_chord(key: str) -> bool:
+    """Return True for the key that marks a chord as finished."""
+    return key.endswith("/finished") and "chord/" in key and is_control_key(key)

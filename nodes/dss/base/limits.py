@@ -107,9 +107,9 @@ BACKUP_IDLE_MS_MAX: Final = 60_000
 """A backup is aborted if a node, the backup client or the S3 server transfers no data for this
 long.
 """
-BACKUP_CHUNKS_MS_MAX: Final = 600_000
-"""How long a backup may take to copy Celery's large messages. One that a worker deletes meanwhile
-stays in the backing store for this long.
+BACKUP_COPIES_MS_MAX: Final = 600_000
+"""How long a backup may take to read Celery's chords and large messages. If a worker deletes one
+meanwhile, the backing store keeps a copy for at most this long.
 """
 BACKUPS_KEPT_MAX: Final = 10_000
 """The number of retained backups is limited because the manifest of each one is read whenever old

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
-from dss.base.errors import ConfigProblem
+from dss.base.errors import ConfigProblem, CorruptData
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
 from dss.local.datadir import DataDir
@@ -14,9 +15,10 @@ from dss.server.backup.archive import Progress, no_progress, read_manifest
 from dss.server.backup.locations import Location
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
+from dss.server.storage.cache_files import CACHE_SEED_NAME
 from dss.server.storage.identity import IDENTITY_NAME
 from dss.server.storage.manifest import Manifest
-from dss.server.storage.seed import SEED_NAME, Seed
+from dss.server.storage.seed import SEED_NAME, Seed, has_data
 
 
 def restore_all(source: Location, options: UpOptions, progress: Progress = no_progress) -> Manifest:
@@ -41,9 +43,19 @@ def restore_all(source: Location, options: UpOptions, progress: Progress = no_pr
                 f"{data.path} already holds a cluster, and a restore creates a new one: move it, "
                 "or choose another --data-dir. Nothing was changed"
             )
-        for node in render_local(cluster, data.path, cluster_secret=data.secret()):
-            if node.role != "cache" and not _is_seeded(data.path / node.id, manifest):
-                write_seed(source, load_node_config(node.env), progress)
+        nodes = render_local(cluster, data.path, cluster_secret=data.secret())
+        try:
+            for node in nodes:
+                if node.role != "cache" and not _is_seeded(data.path / node.id, manifest):
+                    write_seed(source, load_node_config(node.env), progress)
+        except CorruptData:
+            # The user needs another backup, which these copies would keep out of the directory.
+            for node in nodes:
+                if _is_seeded(data.path / node.id, manifest):
+                    shutil.rmtree(data.path / node.id / SEED_NAME)
+                if not has_data(data.path / node.id):
+                    shutil.rmtree(data.path / node.id / CACHE_SEED_NAME, ignore_errors=True)
+            raise
         data.save_counts(options.lock, options.queue, options.cache)
     return manifest
 

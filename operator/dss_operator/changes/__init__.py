@@ -15,6 +15,7 @@ Where a change has two modules, the first decides without I/O, and the second ac
 * Stuck elections: `sampler.py` watches the members, and `remediator.py` acts.
 * TLS: `tls.py` combines `tls_mode.py`, `certificates.py` and `ca_rotation.py`.
   `tls_default.py` decides whether a cluster has TLS if its spec does not say.
-* Tokens: `tokens.py`, `token_rotation.py` and `secret_cache.py`.
+* Tokens: `tokens.py`, `token_rotation.py` and `secret_cache.py`. `monitoring.py` decides when
+  Prometheus gets its token.
 * Data: `redis.py` switches between one Redis server and a pair, and `restore.py` reports a restore.
 """

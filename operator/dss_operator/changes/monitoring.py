@@ -16,8 +16,12 @@ def prometheus_predates_token(resource: Resource, observed: Observed, image: str
     """
     live = observed.owned.get(("StatefulSet", f"{resource.name}-prometheus"))
     applied = last_applied_of(observed, f"{resource.name}-queue")
-    if live is None or applied is None:
+    nodes = observed.owned.get(("StatefulSet", f"{resource.name}-queue"))
+    if live is None or applied is None or nodes is None:
         return False
+    variables = nodes["spec"]["template"]["spec"]["containers"][0]["env"]
+    if all(variable["name"] != "AUTH_TOKENS_FILE" for variable in variables):
+        return False  # Prometheus needs a token only once the user turns authentication on.
     template = live["spec"]["template"]
     has_token = any(volume["name"] == TOKEN_VOLUME for volume in template["spec"]["volumes"])
     restarted_at = (template["metadata"].get("annotations") or {}).get(RESTARTED_AT, "")

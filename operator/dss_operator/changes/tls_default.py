@@ -18,12 +18,14 @@ source is refused. The status is no source, because it can be lost.
 
 from __future__ import annotations
 
+import re
 from http import HTTPStatus
 from typing import Final
 
 from msgspec.structs import replace
 
 from dss.base.errors import ConfigProblem
+from dss.deploy.backup_spec import RestoreSource
 from dss.deploy.kube.names import tls_mode_of
 from dss.deploy.kube.tls import tls_secret_names
 from dss.deploy.model import ROLES, DSSCluster
@@ -38,6 +40,7 @@ TLS_ENABLED: Final = "dss.io/tls-enabled"
 """The annotation on the nodes' PVCs with the cluster's setting. It outlives the DSSCluster."""
 _BACKED_UP: Final = "tls-enabled.dss.io/"
 """With a cluster's name, the annotation with its setting on the PVC that holds its backups."""
+_BACKUP_NAME: Final = re.compile(r"(?P<cluster>[^/]+)-\d{8}T\d{6}Z-[0-9a-f]{6}/?$")
 _USERS: Final = Api(CLUSTERS.api_version, USER_KIND, "dssusers")
 
 
@@ -62,7 +65,7 @@ async def with_tls_setting(kube: Kube, resource: Resource, observed: Observed) -
         if enabled is None:
             enabled = _of_retained_objects(resource.name, observed)
     if enabled is None and spec.restore_from.claim_name:
-        enabled = await _of_backups(kube, resource.namespace, spec.restore_from.claim_name)
+        enabled = await _of_backups(kube, resource.namespace, spec.restore_from)
     if enabled is None and is_restore:
         raise ConfigProblem(
             "spec.tls.enabled: expected a value with restoreFrom, because the previous cluster's "
@@ -149,15 +152,20 @@ async def _of_users(kube: Kube, resource: Resource) -> bool | None:
     return "https" in schemes if len(schemes) == 1 else None
 
 
-async def _of_backups(kube: Kube, namespace: str, claim_name: str) -> bool | None:
-    """Return the setting of the clusters that back up to a PVC, or None unless they all agree."""
+async def _of_backups(kube: Kube, namespace: str, source: RestoreSource) -> bool | None:
+    """Return the recorded setting of the cluster that a backup on a PVC belongs to."""
     records = {
-        value
-        for pvc in await kube.list(PVCS, namespace, name=claim_name)
+        f"{namespace}-{key.removeprefix(_BACKED_UP)}": value
+        for pvc in await kube.list(PVCS, namespace, name=source.claim_name)
         for key, value in _annotations(pvc).items()
         if key.startswith(_BACKED_UP)
     }
-    return records != {"false"} if len(records) == 1 else None
+    if backup := _BACKUP_NAME.search(source.path):
+        record = records.get(backup["cluster"])
+        return None if record is None else record != "false"
+    # The path is probably a folder, whose backups the failing restore lists.
+    settings = set(records.values())
+    return settings != {"false"} if len(settings) == 1 else None
 
 
 def _of_retained_objects(cluster: str, observed: Observed) -> bool | None:

@@ -12,13 +12,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from dss.cli.common.http import HttpClient
 from dss.client import DssError, sync
 from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
-from helpers.processes.dss_up import dss, environment, request
+from dss.server.storage.cache_files import SavedValue
+from helpers.processes.dss_up import dss, environment
 from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.slow
@@ -135,25 +138,37 @@ def test_partitions_below_feature_level_8__are_saved_with_a_warning(tmp_path):
         assert "below feature level 8" in back_up(nodes)[1]
 
 
-def test_large_message_is_deleted__it_stays_only_while_a_backup_holds_it(tmp_path):
-    chunks = [f"celery/message/{letter * 32}/0" for letter in "ab"]
+def test_task_state_is_deleted__the_cache_keeps_a_copy_only_while_a_backup_holds_it(tmp_path):
+    chunk, chord = f"celery/message/{'a' * 32}/0", "celery/chord/7/size"
+    values = {chunk: bytes(2**19), chord: bytes(2**20), f"django:chat-message/{'a' * 32}/0": b"x"}
     with (
         running(tmp_path, (1, 1, 2), REPLICATION_FACTOR="1") as nodes,
         sync.connect(nodes.urls("cache")) as client,
     ):
+        http = HttpClient([nodes.url("cache-1")])
 
         def hold(delta):
-            url = f"{nodes.url('cache-1')}/v1/cache:hold-messages"
-            return request("POST", url, {"delta": delta}).body["holds"]
+            body = {"delta": delta, "free_after": 0}
+            return http.request("cache", "POST", "/v1/backups/holds", body).json()["holds"]
 
-        client.cache.set_many(dict.fromkeys([*chunks, "plain"], b"x"))
+        def copies():
+            body = http.request("cache", "POST", "/v1/backups/copies", {"after": 0, "through": 9})
+            found = filter(None, msgspec.msgpack.decode(body.body, type=list[SavedValue | None]))
+            saved = [msgspec.msgpack.decode(each.value, type=SavedValue) for each in found]
+            return {each.key: each.value for each in saved if each.ttl_ms > 4_000_000}
+
+        def set_and_delete():
+            client.cache.set_many(values, ttl=5_000)
+            assert client.cache.delete(chord)
+            assert client.cache.delete_many(values) == 2
+            assert not list(client.cache.keys())
+
         assert [hold(0), hold(-1), hold(1), hold(1), hold(-1)] == [0, 0, 1, 2, 1]
-        assert client.cache.delete_many([chunks[0], "plain"]) == 2
-        assert set(client.cache.keys()) == set(chunks)
-        assert 0 < client.cache.entry(chunks[0]).ttl <= 600
+        set_and_delete()
+        assert copies() == {key: values[key] for key in (chunk, chord)}
         assert hold(-1) == 0
-        client.cache.delete_many(chunks[1:])
-        assert list(client.cache.keys()) == chunks[:1]
+        set_and_delete()
+        assert copies() == {}
 
 
 @contextmanager

@@ -159,7 +159,8 @@ ROUTES = {
     "POST /v1/cache:check-tag": ("cache.read", {"tag": NAME, "generation": 1}),
     "POST /v1/cache:forget": ("cache.write", {"tags": BATCH}),
     "POST /v1/cache:delete": ("cache.write", {"keys": BATCH}),
-    "POST /v1/cache:hold-messages": (ADMIN, {"delta": 0}),
+    "POST /v1/backups/holds": (ADMIN, {"delta": 0}),
+    "POST /v1/backups/copies": (ADMIN, {"after": 0, "through": 1}),
     "POST /v1/cache:export": (ADMIN, {"keys": BATCH}),
     "POST /v1/cache:delete-prefix": ("cache.write", {"prefix": NAME}),
 }

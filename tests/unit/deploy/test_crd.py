@@ -51,6 +51,7 @@ def test_defaults__at_every_level_the_whole_literal() -> None:
         if "[]" in path or path.startswith("spec.pod.affinity."):
             continue
         unset = ("image", "redis.replicas", "policies.", "tls.enabled", "ingress.plaintext")
+        unset += ("restoreFrom.requireComplete",)
         assert ("default" in schema) != path.removeprefix("spec.").startswith(unset), path
         if path == "spec.pod.affinity":
             continue

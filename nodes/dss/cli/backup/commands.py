@@ -17,7 +17,7 @@ from dss.base.errors import DssError, Invalid, StorageFailed
 from dss.base.levels import BACKUP_MARKS_LEVEL
 from dss.base.limits import MIB
 from dss.cli.backup.cache_export import CacheFetcher
-from dss.cli.backup.cache_steps import CacheSteps
+from dss.cli.backup.cache_hold import CacheHold
 from dss.cli.backup.group_states import StateFetcher
 from dss.cli.backup.listing import open_backup
 from dss.cli.backup.renewal import renewing
@@ -81,7 +81,7 @@ def backup(args: argparse.Namespace) -> int:
 def _create(
     location: Location, client: HttpClient, states: StateFetcher, fetcher: CacheFetcher
 ) -> archive.Backup:
-    cache = CacheSteps(client, fetcher)
+    cache = CacheHold(client, fetcher, states.marks)
     holding = cache.holding() if states.has_cache else contextlib.nullcontext()
     with holding, renewing(states.marks.renew):
         manifest = archive.create_backup(
@@ -90,8 +90,7 @@ def _create(
             states,
             has_queues=states.has_queues,
             lock_disks=partial(_lock_disks, client),
-            control_state=cache.control_state() if states.has_cache else (),
-            cache=cache.other_values() if states.has_cache else (),
+            cache=cache.values() if states.has_cache else (),
             progress=_progress("copied"),
         )
     if not states.marks.is_supported:
@@ -197,6 +196,8 @@ def restore(args: argparse.Namespace) -> int:
     print(f"restored: {_summary(manifest)}\nStart it: {options.command_line()}")
     serve = ServeOptions(data_dir=args.data_dir, program=program())
     print(f"Or, in one process: {serve.command_line()}")
+    if manifest.cache:
+        print("To use Redis, set MEMORY_URL for the first start, which stores the cache values")
     return 0
 
 

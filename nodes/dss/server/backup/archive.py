@@ -11,9 +11,8 @@ import contextlib
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Callable, Iterable, Set
 from datetime import UTC, datetime
-from itertools import chain
 from typing import Final, Protocol
 
 import msgspec
@@ -153,7 +152,6 @@ def create_backup(
     *,
     has_queues: bool = True,
     lock_disks: Callable[[], Set[str]] = frozenset,
-    control_state: Iterable[SavedValue] = (),
     cache: Iterable[SavedValue] = (),
     progress: Progress = no_progress,
 ) -> Backup:
@@ -162,9 +160,7 @@ def create_backup(
     Args:
         has_queues: True if the cluster has queue nodes.
         lock_disks: returns the ids of the lock nodes' data directories.
-        control_state: the cache's control state.
-        cache: the other cache values to save. If either raises Unavailable, the manifest records
-            that.
+        cache: the cache values to save. If it raises Unavailable, the manifest records that.
     """
     created = datetime.now(UTC)
     name = f"{_safe_name(cluster_id)}-{created:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
@@ -179,16 +175,12 @@ def create_backup(
     disks_before = lock_disks()
     groups = groups_of(contents.partitions)
     cut = Cut(source.marks)
-    cache_files = _CacheFiles(folder, progress)
     parts: list[Part] = []
     try:
         is_marked = cut.begin(groups[: contents.partitions])
         if is_marked:
-            # A chord's state is deleted after its body is sent. If that state is already gone, the
-            # body precedes the seal. Otherwise the pinned tasks of the header complete it again.
-            cache_files.copy(control_state)
             cut.seal(source.state(META_GROUP)[1])
-            cache_files.copy(cache)
+            cache_parts, cache_error = _copy_cache(cache, folder, progress)
         for group in groups:
             part = _copy_group(source, cut, group, folder, progress)
             parts.append(part)
@@ -196,15 +188,15 @@ def create_backup(
         if not is_marked:
             # The cache comes last, so that it has the chord part of every task that the saved
             # queues no longer hold.
-            cache_files.copy(chain(control_state, cache))
+            cache_parts, cache_error = _copy_cache(cache, folder, progress)
         manifest = Backup(
             name=name,
             created=created,
             release=dss.__version__,
             cluster_id=cluster_id,
             parts=tuple(parts),
-            cache=tuple(cache_files.parts),
-            cache_error=cache_files.error,
+            cache=cache_parts,
+            cache_error=cache_error,
             # If the cluster was recreated during the backup, this intersection is empty.
             lock_disks=tuple(sorted(disks_before & lock_disks())),
             **msgspec.structs.asdict(contents),
@@ -273,42 +265,31 @@ def _copy_payloads(
     return tuple(parts)
 
 
-class _CacheFiles:
-    """Writes a backup's cache files.
-
-    Attributes:
-        error: why some values are missing, or "".
-    """
-
-    def __init__(self, folder: Location, progress: Progress) -> None:
-        self.parts: list[CachePart] = []
-        self.error = ""
-        self._folder = folder
-        self._progress = progress
-
-    def copy(self, values: Iterable[SavedValue]) -> None:
-        """Add values to the backup, unless the cache has already failed."""
-        remaining = iter(values)
-        while not self.error and (batch := self._next_batch(remaining)):
-            data = msgspec.msgpack.encode(batch)
-            name = f"cache-{len(self.parts):06d}.values"
-            part = CachePart(name, len(data), digest(data), len(batch))
-            self._folder.write(part.file, data)
-            read_part(self._folder, part)
-            self.parts.append(part)
-            self._progress(part.size)
-
-    def _next_batch(self, values: Iterator[SavedValue]) -> list[SavedValue]:
+def _copy_cache(
+    values: Iterable[SavedValue], folder: Location, progress: Progress
+) -> tuple[tuple[CachePart, ...], str]:
+    """Copy cache values into `folder`. Return their files, and why the rest is missing or ""."""
+    parts: list[CachePart] = []
+    remaining, error = iter(values), ""
+    while not error:
         batch, size = [], 0
         try:
-            for saved in values:
+            for saved in remaining:
                 batch.append(saved)
                 size += len(saved.value)
                 if size >= BACKUP_CACHE_FILE_BYTES or len(batch) == BATCH_ITEMS_MAX:
                     break
         except Unavailable as outage:
-            self.error = outage.message
-        return batch
+            error = outage.message
+        if not batch:
+            break
+        data = msgspec.msgpack.encode(batch)
+        part = CachePart(f"cache-{len(parts):06d}.values", len(data), digest(data), len(batch))
+        folder.write(part.file, data)
+        read_part(folder, part)
+        parts.append(part)
+        progress(part.size)
+    return tuple(parts), error
 
 
 def read_manifest(folder: Location) -> Backup:

@@ -36,7 +36,7 @@ def test_colon_routes__exactly_those_of_the_nodes() -> None:
 
 
 def test_prefixes__cover_every_client_route() -> None:
-    internal = {"/v1/ring", "/v1/partitions"}
+    internal = {"/v1/ring", "/v1/partitions", "/v1/backups/holds", "/v1/backups/copies"}
     for path, role in served().items():
         if ":" not in path and path not in internal:
             prefix = "/".join(path.split("/")[:3])

@@ -88,3 +88,15 @@ async def test_earlier_prometheus__gets_the_token_when_the_nodes_restart(monkeyp
     assert restarted(lab).count("prometheus-1") == 1
     if change == "upgrade":
         assert restarted(lab).index("prometheus-1") < restarted(lab).index("queue-3")
+
+
+@scenario
+async def test_authentication_is_turned_on_later__prometheus_gets_the_token(monkeypatch):
+    monkeypatch.setattr("helpers.in_process.operator.changes.Members.accepts", lambda *_: True)
+    lab = await serving(auth={"enabled": False})
+    lab.want(monitoring={"grafana": {"enabled": False}, "prometheus": {"enabled": True}})
+    await lab.converge()
+    lab.want(auth={"enabled": True})
+    await lab.converge()
+    await lab.run_rounds(3)
+    assert (bool(scrape_token(lab)), admitted_to_prometheus(lab)) == (True, "grafana")

@@ -165,9 +165,12 @@ async def test_restore_from_the_pvc_of_a_dssbackup__has_the_setting_of_its_clust
     backup = BackupLab(await serving(tls={"enabled": enabled}), to={"claimName": "saved"})
     backup.add_claim("saved")
     await backup.reconcile()
-    lab = TlsLab(**UNSET, restoreFrom={"claimName": "saved", "path": "made"})
-    lab.api.add(PVCS, backup.api.get(PVCS, "saved"))
-    assert await first_modes(lab) == MODES[enabled]
+    stamp = "20270101T030000Z-5f3a9c"
+    for name, modes in (("", MODES[enabled]), ("demo", MODES[enabled]), ("unrecorded", set())):
+        path = f"{NS}/b/{NS}-{name}-{stamp}" if name else f"{NS}/b"
+        lab = TlsLab(**UNSET, restoreFrom={"claimName": "saved", "path": path})
+        lab.api.add(PVCS, backup.api.get(PVCS, "saved"))
+        assert await first_modes(lab) == modes, path
 
 
 @pytest.mark.parametrize("users", [[], [("a", "http"), ("b", "https")], [("a", "http", "team")]])

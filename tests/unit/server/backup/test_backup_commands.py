@@ -32,12 +32,14 @@ from dss.cli.main import main
 from dss.deploy.backup_spec import OPTIONS_VARIABLE
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
+from dss.local.options import UpOptions
+from dss.local.restore import restore_all
 from dss.server.backup import archive
 from dss.server.backup.locations import Folder, open_location
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.core.queues.commands import MarkBackup
 from dss.server.storage import files
-from dss.server.storage.cache_files import CACHE_SEED_NAME, SavedValue
+from dss.server.storage.cache_files import CACHE_SEED_NAME, SavedValue, decode_values
 from dss.server.storage.seed import SEED_NAME
 from helpers.fakes.http_node import Node, dss
 
@@ -46,6 +48,7 @@ MEMBERS, KEYS, STATE = (
     "GET /v1/cache:keys.*",
     "GET /v1/raft/groups/1/state.*",
 )
+HOLD, MARK = "POST /v1/backups/holds", "POST /v1/raft/groups/16/mark"
 DENIED = 403, {"code": "forbidden", "detail": "denied"}
 
 
@@ -94,8 +97,8 @@ def node():
         MEMBERS: members("disk"),
         KEYS: (200, {"keys": ["celery/revoked/1", "app/a"], "next": None}),
         "POST /v1/cache:export": export,
-        "POST /v1/cache:hold-messages": (200, {"holds": 1}),
-        "POST /v1/raft/groups/16/mark": mark,
+        HOLD: (200, {"holds": 1, "copies": 0}),
+        MARK: mark,
         **{f"GET /v1/raft/groups/{g}/state.*": lambda _, g=g: state(g) for g in states.machines},
     })  # fmt: skip
     set_roles(node, "lock", "queue", "cache")
@@ -132,26 +135,37 @@ def test_backup__reports_its_contents_and_what_retention_deleted(node, back_up):
     assert signal.getsignal(signal.SIGTERM) is handler
 
 
-HOLD, MARK = "POST /v1/cache:hold-messages", "POST /v1/raft/groups/16/mark"
-CHUNK = f"celery/message/{'a' * 32}/0"
+CHUNK, CHORD = f"celery/message/{'a' * 32}/0", "celery/chord/7/size"
 
 
-def test_backup__saves_control_state_before_the_seal_and_large_messages_after_it(node, back_up):
-    node.replies[KEYS] = 200, {"keys": ["dss/results/q/1", CHUNK, "celery/revoked/1"], "next": None}
-    back_up()
+def test_backup__reads_the_cache_after_the_seal_and_adds_what_tasks_have_deleted(node, back_up):
+    keys = ["dss/results/q/1", CHUNK, "celery/chord/7/finished"]
+    copy = msgspec.msgpack.encode(SavedValue(CHORD, b"3", "", 0, 0))
+    node.replies |= {
+        KEYS: (200, {"keys": keys, "next": None}),
+        HOLD: lambda body: (200, {"holds": 1, "copies": 5 if body["delta"] else 7}),
+        "POST /v1/backups/copies": (
+            200, msgspec.msgpack.encode([None, SavedValue("7", copy, "", 0, 0)]),
+        ),
+    }  # fmt: skip
+    folder = Folder(Path(json.loads(back_up("--json").out)["location"]))
+    [part] = archive.read_manifest(folder).cache
+    saved = [value.key for value in decode_values(archive.read_part(folder, part))]
+    assert saved == [CHUNK, CHORD, "dss/results/q/1"]
     posts = [body for request, body in node.requests if request.startswith("POST")]
-    steps = [body.get("step") or body.get("keys") or body["delta"] for body in posts]
-    assert steps == [
-        1, "begin", ["celery/revoked/1"], "seal", [CHUNK], 0, -1, ["dss/results/q/1"], "end",
+    assert [body.get("step") or body for body in posts] == [
+        {"delta": 1}, "begin", "seal", {"keys": keys[1:]}, {"delta": 0}, {"after": 5, "through": 7},
+        {"delta": -1, "free_after": 5}, {"keys": keys[:1]}, "end",
     ]  # fmt: skip
 
 
-@pytest.mark.parametrize("reply", [(200, {"holds": 0}), (503, {"code": "unavailable"})])
-def test_large_messages_were_not_held__the_backup_is_incomplete_if_it_has_any(node, back_up, reply):
+@pytest.mark.parametrize("key", [CHUNK, CHORD])
+@pytest.mark.parametrize("reply", [(200, {"holds": 0, "copies": 0}), (404, {"code": "not_found"})])
+def test_cache_was_not_held__is_incomplete_with_chords_or_large_messages(node, back_up, reply, key):
     node.replies[HOLD] = reply
     back_up()
-    node.replies[KEYS] = 200, {"keys": [CHUNK], "next": None}
-    assert "large messages that were acknowledged during the backup" in back_up(exit_code=1).err
+    node.replies[KEYS] = 200, {"keys": [key], "next": None}
+    assert "that ended during the backup may be missing" in back_up(exit_code=1).err
 
 
 def test_mark_has_expired__the_backup_fails_and_leaves_nothing(node, back_up, tmp_path):
@@ -412,3 +426,15 @@ def test_backup_is_gone__a_node_starts_empty_only_if_a_peer_is_ready(
         commands.restore_node(open_source, config)
     assert "starting empty" in commands.restore_node(open_source, config)
     client.assert_called_with([f"{scheme}://b:1"], ca_file=ca)
+
+
+def test_damaged_backup__does_not_keep_another_one_out_of_the_data_directory(tmp_path):
+    location, values = Folder(tmp_path), [SavedValue("celery/revoked/1", b"v", "", 0, 0)]
+    damaged = location.child(archive.create_backup(location, "c", States(), cache=values).name)
+    intact = location.child(archive.create_backup(location, "c", States()).name)
+    damaged.write("group-0016.state", damaged.read("group-0016.state")[::-1])
+    options = UpOptions(data_dir=tmp_path / "new")
+    with pytest.raises(CorruptData):
+        restore_all(damaged, options)
+    assert not list(tmp_path.glob("new/*/restore-cache"))
+    assert intact.address.endswith(restore_all(intact, options).name)

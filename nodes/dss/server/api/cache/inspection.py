@@ -18,7 +18,7 @@ from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import read_json
 from dss.server.api.common.routes import OCTETS, Route
 from dss.server.config.scopes import CACHE_READ
-from dss.server.services.cache import backups, message_holds, tags
+from dss.server.services.cache import backup_holds, backups, tags
 from dss.server.services.cache.service import CacheService
 from dss.server.services.cache.views import CacheStats, LineView
 
@@ -30,7 +30,17 @@ async def _stats(service: CacheService, route: Route, request: web.Request) -> w
 async def _export(service: CacheService, route: Route, request: web.Request) -> web.Response:
     args = await read_json(request, schemas.ExportKeys)
     keys = checked_keys(args)
-    states = tags.decode_states(args.tag_states)
+    return await _exported(service, keys, tags.decode_states(args.tag_states))
+
+
+async def _export_copies(service: CacheService, route: Route, request: web.Request) -> web.Response:
+    args = await read_json(request, schemas.ExportCopies)
+    return await _exported(
+        service, backup_holds.copy_keys(args.after, args.through), tags.NO_STATES
+    )
+
+
+async def _exported(service: CacheService, keys: list[str], states: tags.States) -> web.Response:
     body = msgspec.msgpack.encode(await backups.export(service, keys, states))
     headers = {"Content-Type": DEFAULT_CONTENT_TYPE, "Server": "dss"}
     return web.Response(body=body, headers=headers)
@@ -38,9 +48,8 @@ async def _export(service: CacheService, route: Route, request: web.Request) -> 
 
 async def _hold(service: CacheService, route: Route, request: web.Request) -> web.Response:
     args = await read_json(request, schemas.ChangeHolds)
-    return result_response(
-        200, schemas.Holds(await message_holds.change_holds(service, args.delta))
-    )
+    holds = await backup_holds.change_holds(service, args.delta, args.free_after)
+    return result_response(200, holds)
 
 
 async def _line(service: CacheService, route: Route, request: web.Request) -> web.Response:
@@ -59,11 +68,20 @@ EXPORT: Final = Route(
     request=schemas.ExportKeys, response=bytes, media_types=(OCTETS,), errors=TRANSIENT_ERRORS,
     summary="Export values with their TTLs and tags, for a backup",
 )  # fmt: skip
-HOLD: Final = Route(
-    id="hold_large_messages", method="POST", path="/v1/cache:hold-messages",
-    handler=_hold, permission=ADMIN_ONLY,
-    request=schemas.ChangeHolds, response=schemas.Holds, errors=TRANSIENT_ERRORS,
-    summary="Keep Celery's large messages beyond their deletion, for a backup",
+BACKUP_ROUTES: Final = (
+    Route(
+        id="change_backup_holds", method="POST", path="/v1/backups/holds",
+        handler=_hold, permission=ADMIN_ONLY,
+        request=schemas.ChangeHolds, response=backup_holds.Holds, errors=TRANSIENT_ERRORS,
+        summary="Keep copies of the chords and large messages that are deleted during a backup",
+    ),
+    Route(
+        id="export_backup_copies", method="POST", path="/v1/backups/copies",
+        handler=_export_copies, permission=ADMIN_ONLY,
+        request=schemas.ExportCopies, response=bytes, media_types=(OCTETS,),
+        errors=TRANSIENT_ERRORS,
+        summary="Export the copies that were kept for a backup",
+    ),
 )  # fmt: skip
 LINE_ROUTES: Final = (
     Route(

@@ -14,7 +14,7 @@ def routes(service: CacheService) -> list[Route]:
         inspection.STATS,
         *operations.ROUTES,
         inspection.EXPORT,
-        inspection.HOLD,
+        *inspection.BACKUP_ROUTES,
         *values.ROUTES,
         *inspection.LINE_ROUTES,
     )

@@ -149,17 +149,21 @@ class ExportKeys(GetMany):
 
 
 class ChangeHolds(msgspec.Struct, forbid_unknown_fields=True):
-    """Change a backup's hold on Celery's large messages."""
+    """Change a backup's hold on Celery's chords and large messages."""
 
     delta: Annotated[int, msgspec.Meta(ge=-1, le=1)]
     """1 adds a hold, 0 renews it, and -1 removes it."""
+    free_after: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    """If no hold remains, delete the copies whose numbers are above this one."""
 
 
-class Holds(msgspec.Struct):
-    """The holds on Celery's large messages."""
+class ExportCopies(msgspec.Struct, forbid_unknown_fields=True):
+    """A range of the copies that the cache has kept for backups."""
 
-    holds: int
-    """The number of backups that have one."""
+    after: Annotated[int, msgspec.Meta(ge=0)]
+    """The number after which the range starts."""
+    through: Annotated[int, msgspec.Meta(ge=0)]
+    """The last number of the range."""
 
 
 class Increment(msgspec.Struct, forbid_unknown_fields=True):

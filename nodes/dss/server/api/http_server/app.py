@@ -87,6 +87,7 @@ ROLE_OF_PREFIX: Final = {
     "partitions": "queue",
     "cache": "cache",
     "store": "cache",
+    "backups": "cache",
 }
 """The node role (lock, queue or cache) that serves each first path segment after /v1/."""
 

@@ -13,7 +13,7 @@ from dss.base.tasks import TaskSet
 from dss.server.backing_store.ports import StoreFull
 from dss.server.common import internal_limits
 from dss.server.core.mesi.messages import ANY_VERSION, PUT
-from dss.server.services.cache import message_holds, operations, tags
+from dss.server.services.cache import operations, tags
 from dss.server.services.cache.errors import require_success
 from dss.server.services.cache.service import CacheService
 from dss.server.services.cache_restore import RESTORE
@@ -54,8 +54,7 @@ async def _export_value(service: CacheService, key: str, states: tags.States) ->
         return None
     content_type, generations = tags.split_content_type(stored.content_type)
     value, now_ms = require_success(result).value, service.memory.unix_ms()
-    ttl_ms = message_holds.saved_ttl_ms(key, result.ttl_left_ms)
-    return SavedValue(key, value, content_type, ttl_ms, now_ms, tuple(generations))
+    return SavedValue(key, value, content_type, result.ttl_left_ms, now_ms, tuple(generations))
 
 
 class Importer:

@@ -21,12 +21,12 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from dss.base import limits
-from dss.base.control_keys import is_message_chunk
+from dss.base.control_keys import is_deleted_by_tasks
 from dss.base.errors import DssError, Indeterminate, TooLarge
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH, RequestId
 from dss.server.core.mesi.request_ids import FINAL_REFUSAL
-from dss.server.services.cache import load_leases, message_holds, tags
+from dss.server.services.cache import backup_holds, load_leases, tags
 from dss.server.services.cache.errors import served_elsewhere, to_error
 from dss.server.services.cache.service import CacheService
 
@@ -299,12 +299,20 @@ def delete(
     service: CacheService, key: str, if_match: Versions = None, if_none_match: Versions = None
 ) -> asyncio.Future[CacheResult]:
     """Delete a value if the preconditions hold."""
-    return service.write(key, DELETE, if_match=if_match, if_none_match=if_none_match)
+    if not is_deleted_by_tasks(key):
+        return service.write(key, DELETE, if_match=if_match, if_none_match=if_none_match)
+
+    async def copy_and_delete() -> CacheResult:
+        write = partial(service.write, op=DELETE, if_match=if_match, if_none_match=if_none_match)
+        [result] = await backup_holds.delete(service, [key], write)
+        return result
+
+    return asyncio.ensure_future(copy_and_delete())
 
 
 async def delete_many(service: CacheService, keys: Sequence[str]) -> list[CacheResult]:
     """Delete several values concurrently. Each deletion succeeds or fails independently."""
-    if keys and is_message_chunk(keys[0]):
-        return await message_holds.delete_or_hold(service, keys)
+    if any(map(is_deleted_by_tasks, keys)):
+        return await backup_holds.delete(service, keys, partial(service.write, op=DELETE))
     writes = [service.write(key, DELETE) for key in keys]
     return [await write for write in writes]

@@ -243,10 +243,15 @@ OPERATIONS: Final = {
         {200: Reply("A msgpack array as `application/octet-stream`, with nil for a missing key.")},
         request={"keys": ["celery/revoked"]},
     ),
-    "POST /v1/cache:hold-messages": OperationDoc(
+    "POST /v1/backups/holds": OperationDoc(
         "`dss backup` uses this route. All holds expire a minute after the last request.",
-        {200: Reply("The number of holds, which is 0 if they have expired.", {"holds": 0})},
+        {200: Reply("The holds after the change.", {"holds": 0, "copies": 0})},
         request={"delta": 0},
+    ),
+    "POST /v1/backups/copies": OperationDoc(
+        "`dss backup` uses this route. The response may cover only the first copies.",
+        {200: Reply("An array like that of `POST /v1/cache:export`. Each value encodes a copy.")},
+        request={"after": 0, "through": 1},
     ),
     "POST /v1/cache:delete-prefix": OperationDoc(
         "Repeat the request with `next` as `after` until it is null. The first page also "
