@@ -18,7 +18,7 @@ from dss.server.config.config import load_node_config
 from dss.server.storage.cache_files import CACHE_SEED_NAME
 from dss.server.storage.identity import IDENTITY_NAME
 from dss.server.storage.manifest import Manifest
-from dss.server.storage.seed import SEED_NAME, Seed, has_data
+from dss.server.storage.seed import SEED_NAME, Seed, has_data, has_only_seed
 
 
 def restore_all(source: Location, options: UpOptions, progress: Progress = no_progress) -> Manifest:
@@ -51,10 +51,11 @@ def restore_all(source: Location, options: UpOptions, progress: Progress = no_pr
         except CorruptData:
             # The user needs another backup, which these copies would keep out of the directory.
             for node in nodes:
-                if _is_seeded(data.path / node.id, manifest):
-                    shutil.rmtree(data.path / node.id / SEED_NAME)
-                if not has_data(data.path / node.id):
-                    shutil.rmtree(data.path / node.id / CACHE_SEED_NAME, ignore_errors=True)
+                path = data.path / node.id
+                if has_only_seed(path) and _is_seeded(path, manifest):
+                    shutil.rmtree(path / SEED_NAME)
+                if not has_data(path):
+                    shutil.rmtree(path / CACHE_SEED_NAME, ignore_errors=True)
             raise
         data.save_counts(options.lock, options.queue, options.cache)
     return manifest

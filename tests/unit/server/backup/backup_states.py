@@ -25,7 +25,7 @@ LOG_MS = 5_000
 class Marks:
     """Marks the partitions of `States`."""
 
-    backup = "test"
+    backup, is_supported = "test", True
 
     def __init__(self, machines) -> None:
         self._machines = machines
@@ -39,6 +39,9 @@ class Marks:
 
     def seal(self, group):
         self._step(group, "seal")
+
+    def renew(self):
+        """Do nothing, because log time stands still."""
 
     def end(self, groups):
         for group in groups:
