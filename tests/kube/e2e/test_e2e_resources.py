@@ -304,7 +304,8 @@ def test_rollout_during_long_tasks__one_finishes_and_a_longer_one_starts_again(s
     wait_until("the longer task runs again", lambda: "of 3600 s" in logs(kubectl, second), 120)
     assert "of 58 s" not in logs(kubectl, second)
     kubectl("-n", SHOP, "scale", "deployment/mailer", "--replicas=0")
-    kubectl("-n", SHOP, "delete", "pod", second, "--grace-period=1", "--ignore-not-found")
+    # The worker may first use its whole grace period.
+    kubectl("-n", SHOP, "delete", "pod", second, "--ignore-not-found", timeout_s=240)
 
 
 def test_cluster_is_gone__namespaces_can_be_deleted(shop, kubectl):
