@@ -130,7 +130,9 @@ def test_cluster__serves_all_roles_and_survives_the_loss_of_a_machine(tmp_path: 
         try:
             cluster.start()
             cluster.until(cluster.is_replicated, "the pair has a standby")
-            status = cluster.shell(f"ADMIN_TOKEN={cluster.admin_token}\n{check}")
+            # The check fails for a moment whenever a partition's leadership moves.
+            attempts = " || ".join([f"{{ sleep 1; bash -ec {shlex.quote(check)}; }}"] * 3)
+            status = cluster.shell(f"export ADMIN_TOKEN={cluster.admin_token}\n{attempts}")
             assert all(name in status for name in cluster.all_names()), status
             assert re.search(rf"{primary.address}\s+primary", status), status
             assert request("GET", f"{cluster.url('lock-1')}/v1/locks").status == 401
