@@ -208,7 +208,8 @@ async def drain(size: int) -> int:
 
 
 def back_up(folder: Path) -> Path:
-    done = dss("backup", "--to", str(folder), timeout=600)
+    # The stack runs without its cache nodes.
+    done = dss("backup", "--to", str(folder), "--no-require-complete", timeout=600)
     assert done.returncode == 0, done.stderr
     [backup] = folder.iterdir()
     return backup
@@ -220,7 +221,7 @@ def restore(stack: Stack, backup: Path) -> None:
     for node in LOCKS + QUEUES:
         stack.run_checked(
             "run", "--rm", "-v", f"{backup}:/backup:ro", "--entrypoint", "dss", node,
-            "restore", "--from", "/backup", "--node",
+            "restore", "--from", "/backup", "--node", "--no-require-complete",
         )  # fmt: skip
     stack.up()
 
