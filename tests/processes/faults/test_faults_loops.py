@@ -230,7 +230,7 @@ def test_essential_work_of_a_worker_ends__it_is_not_live_and_exits_with_1(tmp_pa
 
 def test_essential_work_of_a_child_process_ends__the_child_is_replaced(tmp_path, cluster):
     def starts():
-        return (tmp_path / "log").read_text().count("worker of queue")
+        return (tmp_path / "log").read_text().count("up to 1 at a time")
 
     (tmp_path / "done").touch()
     with running_worker(tmp_path, cluster, DSS, "break", "--processes=1") as (_, probe):
