@@ -88,6 +88,7 @@ def accelerated(chosen):
 def compose_jobs(cluster, operator):
     jobs = yaml.safe_load(render_prometheus(DSSCluster()))["scrape_configs"]
     for job in jobs:
+        job.pop("authorization", None)  # This cluster has no tokens, and no job writes the file.
         job["relabel_configs"] += [
             {
                 "source_labels": ["node"],
