@@ -1,4 +1,4 @@
-"""Jobs that never finish: whoever handles one step sends the next one first."""
+"""Jobs that never finish: a consumer sends the next step before it acknowledges its own."""
 
 from __future__ import annotations
 
