@@ -4,8 +4,6 @@ Locks are measured through the SDK, the raw WebSocket protocol and HTTP; queues 
 HTTP only. All servers run on 127.0.0.1. The results are printed and written as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """The blocking applications of `benchmarks.apps`. Each runs the same code on DSS and on Redis."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

@@ -6,8 +6,6 @@ DSS has three lock nodes, three queue nodes and two cache nodes. A missed perfor
 change the exit code, because the results depend on the machine's load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -4,8 +4,6 @@ Two nodes share one SQLite backing store, and each is responsible for half of th
 written through the first node until its cache is full, and then read through the second.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

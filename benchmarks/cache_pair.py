@@ -3,8 +3,6 @@
 Two clusters run side by side, and are measured in turn. All Redis servers sync every write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@ server that redis-py uses. A missed performance goal does not change the exit co
 results depend on the machine's load.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

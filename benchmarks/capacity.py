@@ -1,7 +1,5 @@
 """Measure a lock node's capacity: memory per held lock, keepalive cost and recovery time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The Celery application of `benchmarks.apps`. Its workers find the broker in CELERY_BROKER_URL."""
 
-from __future__ import annotations
-
 import os
 import time
 

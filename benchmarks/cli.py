@@ -1,7 +1,5 @@
 """The command-line options that the benchmarks share."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ Each generator has a `cycle` method, which runs one iteration of its workload (s
 `benchmarks.measure.Cycle`).
 """
 
-from __future__ import annotations
-
 import base64
 import os
 from collections import deque

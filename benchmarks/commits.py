@@ -1,7 +1,5 @@
 """Measure how many sync times a commit takes, on disks as slow as network volumes."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -4,8 +4,6 @@ The cluster is otherwise idle, and holds many locks, queues and cached keys. Chr
 page open in turn. A page's cost is a node's CPU time, less that of the same node without a console.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -3,8 +3,6 @@
 Run the server with `python benchmarks/echo.py PORT`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import cast

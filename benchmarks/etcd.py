@@ -5,8 +5,6 @@ stubs. A protobuf tag is `field << 3 | type`, where type 0 is a varint and type 
 length-delimited.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -5,8 +5,6 @@ ATTEMPT_INTERVAL_S, and the first grant ends the trial. The result therefore doe
 client library's timeouts or backoff.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Benchmark rate limits, concurrency limits and fair queues, each against a plain queue."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """Performance goals: the `Goal` type, its table and JSON output, and the lock service's goals."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A minimal aiohttp server, as the baseline for HTTP: `python -m benchmarks.http_baseline PORT`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -5,8 +5,6 @@ The "DSS SDK" rows show what an application gets. A missed performance goal does
 code, because the results depend on the machine's load.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys

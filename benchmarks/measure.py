@@ -1,7 +1,5 @@
 """Closed-loop measurement: N workers each start a new iteration as soon as their last one ends."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections.abc import Awaitable, Callable

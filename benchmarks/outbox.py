@@ -4,8 +4,6 @@ Both run the application of `benchmarks.outbox_app`, with the same server, drive
 processes. Each task is sent in a transaction that also inserts an order, and must run exactly once.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

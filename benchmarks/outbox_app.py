@@ -4,8 +4,6 @@ Each process writes lines of JSON to stdout, the first when it is ready, and end
 Times are those of `time.monotonic`, which all processes of a Linux machine share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

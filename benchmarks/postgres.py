@@ -1,7 +1,5 @@
 """A temporary PostgreSQL server with the default settings, so that each commit waits for fsync."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Start and stop the processes under test, and read their CPU time and memory from /proc."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

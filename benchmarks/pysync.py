@@ -8,8 +8,6 @@ fastest configuration.
 command per line from stdin, and writes one JSON response per line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@ messages, kills all servers with SIGKILL, starts them again, and drains the queu
 the system's largest process. To limit DSS's queue nodes, set QUEUE_MEMORY_MIB.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

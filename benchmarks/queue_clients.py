@@ -9,8 +9,6 @@ after reading that latency. A message is therefore in flight from the start of i
 ack is issued.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -1,7 +1,5 @@
 """The queue benchmark's adapter for DSS: starts a cluster, and calls it through the public SDK."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

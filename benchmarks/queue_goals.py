@@ -1,7 +1,5 @@
 """The performance goals of the queues."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.goals import Goal

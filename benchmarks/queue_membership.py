@@ -5,8 +5,6 @@ message every few milliseconds and a consumer receives it, both through the SDK.
 the start of the send until delivery.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

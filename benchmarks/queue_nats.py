@@ -3,8 +3,6 @@
 It runs three servers, with three replicas of each stream and an fsync on every write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 It uses a three-node quorum queue, with publisher confirms and manual acks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from asyncio.subprocess import DEVNULL

@@ -3,8 +3,6 @@
 It runs one unreplicated server with `appendfsync always`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each system has one producer process and one consumer process. A missed performa
 change the exit code, because the results depend on the machine's load.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Output shared by the benchmarks: tables, throughput ratios, warnings and the JSON result file."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

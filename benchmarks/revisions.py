@@ -1,7 +1,5 @@
 """Read the code of other Git revisions, to compare them with this checkout."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 python -m benchmarks.serve
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

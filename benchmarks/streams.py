@@ -4,8 +4,6 @@ The two transports are measured in turn, so that changes in the machine's speed 
 Requests are sent directly, without the overhead of the SDK's queue and cache classes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import statistics

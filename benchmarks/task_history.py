@@ -1,7 +1,5 @@
 """Measure what a history costs a `Worker` and a queue node, and how status lookups scale."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

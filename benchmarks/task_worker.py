@@ -3,8 +3,6 @@
 It imports only the SDK, so that it also runs with that of a baseline checkout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from time import perf_counter

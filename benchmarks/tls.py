@@ -4,8 +4,6 @@ Two clusters run side by side, and are measured in turn. In the TLS cluster, the
 nodes is encrypted too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

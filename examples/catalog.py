@@ -5,8 +5,6 @@ database and the others wait for its result. Each product is tagged with its cat
 change for a whole category invalidates all of its products with one call.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -4,8 +4,6 @@ The job records one row per interval in a SQLite database. The write is fenced: 
 paused and replaced, the database rejects what the old leader writes when it resumes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -4,8 +4,6 @@ A failed delivery is retried with exponential backoff. After the last attempt th
 dead letter, which can be listed and sent again once the receiver is fixed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

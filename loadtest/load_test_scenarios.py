@@ -20,8 +20,6 @@ Any unexpected status (including 503) or violated guarantee counts as a failure.
 contended lock (409 `lock_timeout`) is expected, and is reported under its own name.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

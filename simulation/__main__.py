@@ -5,8 +5,6 @@ If a check fails, the seed is printed and the exit code is 1. `--seed N` reprodu
 outcome and skips seeds that are already recorded, so a long run can be resumed.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

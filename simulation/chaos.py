@@ -5,8 +5,6 @@ only a minority of the nodes may have lost their data, because Raft guarantees n
 has.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ At most a minority of the nodes is absent, joining or leaving at any time, becau
 nothing beyond that.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from dss.server.core.raft import effects as fx

@@ -4,8 +4,6 @@ The rule is that no deadline is missed: each group is visited no later than its 
 and a silent peer is noticed at the first heartbeat after the election timeout.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from dss.server.core.machine import due_bound_of

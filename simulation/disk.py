@@ -21,8 +21,6 @@ Sources: SQLite's and TigerBeetle's published storage fault models; Rebello et a
 Applications Recover from fsync Failures?" (ATC 2020).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Sequence

@@ -8,8 +8,6 @@
 * A state machine's feature level is that of the last LEVEL entry that it has applied.
 """
 
-from __future__ import annotations
-
 from dss.base.levels import BASE_LEVEL
 from dss.server.core.raft.membership import level_in
 from dss.server.core.raft.messages import LEVEL

@@ -4,8 +4,6 @@ Lines are appended as seeds finish, so an interrupted run can resume. Each line 
 the source code, because all seeds in a ledger must have run the same code.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Iterable

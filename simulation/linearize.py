@@ -12,8 +12,6 @@ Sources: Wing & Gong 1993; Lowe 2017 ("Testing for linearizability"); Horn & Kro
 Athalye's Porcupine for the linked list of events.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Sequence
 from typing import Any, Final, Protocol

@@ -3,8 +3,6 @@
 The run's seed determines them. chaos.py separately chooses when and where each fault strikes.
 """
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ invariants are checked after every engine iteration on every node (invariants.py
 checks its own guarantees. After the faults, timers and requests must be on time (timeliness.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from functools import partial

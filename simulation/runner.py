@@ -1,7 +1,5 @@
 """Runs one seed in a worker process, and returns its outcome as plain, picklable values."""
 
-from __future__ import annotations
-
 import logging
 import time
 import traceback

@@ -3,8 +3,6 @@
 Only the disk survives a crash.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

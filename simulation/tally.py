@@ -3,8 +3,6 @@
 It is a sensitive test of consensus: any lost, duplicated or reordered command changes the chain.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ nodes that believe they are the leader, so that deposed leaders also get command
 diverge. Clients never retry a command.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

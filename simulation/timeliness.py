@@ -4,8 +4,6 @@ The checks compare the reference models' timers with simulated real time. A log 
 still or falls back therefore fails them, although it violates no safety rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Final
 

@@ -6,8 +6,6 @@ healed. A node whose disk is replaced may come back with the old release. Leader
 level (data format version) by the same rule as real nodes (engine/levels.py).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final
 

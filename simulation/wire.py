@@ -1,7 +1,5 @@
 """The timing of one direction of a throttled link."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

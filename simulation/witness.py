@@ -6,8 +6,6 @@ are passed to the workload's checks. Every other replica must then produce ident
 machine safety).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol

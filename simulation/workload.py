@@ -1,7 +1,5 @@
 """The interface between the simulator and a workload."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol

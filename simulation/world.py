@@ -8,8 +8,6 @@ slow, or cut by a one-way, full or partial partition. As with TCP, the two ends 
 cut link after a delay (chaos.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random

@@ -1,7 +1,5 @@
 """Pytest hooks and fixtures for all tests, including the settings for parallel runs (xdist)."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import logging

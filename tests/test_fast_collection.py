@@ -1,7 +1,5 @@
 """The shortcuts in the collection lose no test, and no detail of a failed assertion."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The rules that keep modules, their tests and their helpers easy to find."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The images' lock files agree with pyproject.toml. `make lock-files` updates them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The version, the installation commands, the check of `make dist`, and the steps of .ci/run."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Every test runs in a workflow, the shards cover their suite, and CI skips nothing."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

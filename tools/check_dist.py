@@ -1,7 +1,5 @@
 """`python -m tools.check_dist`: check that the files of `make dist` are complete and current."""
 
-from __future__ import annotations
-
 import sys
 import zipfile
 from pathlib import Path

@@ -14,8 +14,6 @@ loss):
 The script uses only the standard library, because nothing is installed yet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import fcntl

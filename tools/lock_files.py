@@ -5,8 +5,6 @@ for all platforms. uv keeps the existing pins unless pyproject.toml excludes the
 as `--upgrade` or `--upgrade-package NAME` asks for newer ones.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

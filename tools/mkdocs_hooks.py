@@ -1,7 +1,5 @@
 """MkDocs hooks for `make docs`, named in mkdocs.yml."""
 
-from __future__ import annotations
-
 import re
 
 _FENCE = re.compile(r"^( *```\w+) +(?:needs=\w+ *)?(\S*)(?: needs=\w+)?$", re.MULTILINE)

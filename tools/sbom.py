@@ -4,8 +4,6 @@ Syft reads the image itself, so the SBOM lists the Debian and Python packages th
 including those of the base image. The script uses only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

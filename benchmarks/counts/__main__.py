@@ -3,8 +3,6 @@
 The counts are the same in every run. The exit code is 1 if one exceeds its budget by more than 3%.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

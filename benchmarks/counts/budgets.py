@@ -1,7 +1,5 @@
 """The budget file, and the comparison of measured figures with it."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from importlib import metadata

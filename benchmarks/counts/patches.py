@@ -5,8 +5,6 @@ Call `install` before importing asyncio or DSS, which keep references to the ori
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import _socket
 import _thread
 import gc

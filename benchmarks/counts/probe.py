@@ -4,8 +4,6 @@ Each node has its own thread and event loop, as it otherwise has its own process
 directory: python -m benchmarks.counts.probe SUITE SEED OUTPUT
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

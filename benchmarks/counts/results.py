@@ -1,7 +1,5 @@
 """The names of the suites, and the counts that they produce."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ earliest deadline. Computing takes no virtual time, so the machine's speed and l
 `benchmarks.counts.patches` routes the standard library's waits here.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Runs suites of workloads, each in a new process with a new cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

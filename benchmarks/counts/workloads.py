@@ -1,7 +1,5 @@
 """The counted operations. They use the SDK and HTTP, so they also run on other revisions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

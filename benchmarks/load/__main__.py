@@ -5,8 +5,6 @@ The result file keeps the rows of earlier runs, so one row can be measured again
 not change the exit code, because the results depend on the machine's load.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

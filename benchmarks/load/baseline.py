@@ -5,8 +5,6 @@ The two processes measure each workload in alternating rounds. Timings differ by
 one started cluster to the next, so the comparison is repeated with several new clusters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

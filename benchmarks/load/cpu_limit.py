@@ -4,8 +4,6 @@ A helper process keeps a token bucket of CPU time for each process, and suspends
 its bucket is empty.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

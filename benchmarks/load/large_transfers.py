@@ -1,7 +1,5 @@
 """Measure the nodes' peak memory while many clients transfer large values at once."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

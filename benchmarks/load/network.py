@@ -1,7 +1,5 @@
 """Count the elections on slow links, and the traffic of an idle cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

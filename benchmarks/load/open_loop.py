@@ -1,7 +1,5 @@
 """Open-loop measurement: requests start on a schedule, whether or not earlier ones have ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

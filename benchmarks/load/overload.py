@@ -1,7 +1,5 @@
 """Offer each service multiples of its capacity, while the same clients hold locks and leases."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Draw the manual's plots of overload and scale-out."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from statistics import median

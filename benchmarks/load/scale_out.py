@@ -4,8 +4,6 @@ The clusters of all sizes run at once and are measured in turn, so that a change
 speed affects them alike.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack

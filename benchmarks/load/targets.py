@@ -1,7 +1,5 @@
 """The goals of the load benchmarks, evaluated on their results as stored in JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from statistics import geometric_mean, median
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A temporary cluster with its Redis server and its clients."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -4,8 +4,6 @@ It takes about 25 minutes on two idle cores. The pages change only once every st
 a step fails, repeat it with --only. With an empty --only=, the pages get the stored results.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """Put the tables into the pages that publish them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

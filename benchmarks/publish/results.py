@@ -1,7 +1,5 @@
 """Read a benchmark's JSON result file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from statistics import median

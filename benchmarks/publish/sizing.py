@@ -1,7 +1,5 @@
 """Derive the sizing advice and its worked example from the published throughputs."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

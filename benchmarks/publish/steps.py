@@ -1,7 +1,5 @@
 """The benchmarks behind the published figures, and the programs that they need."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -1,7 +1,5 @@
 """Build the published tables from the results of a run. A table's first row is its header."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from statistics import median
 

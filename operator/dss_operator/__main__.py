@@ -5,8 +5,6 @@ installed. All other startup logic belongs in handlers.py, so that `kopf run -m
 dss_operator.handlers` works too.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -12,8 +12,6 @@ when the DSSCluster is deleted. This module only connects the steps: the rules a
 changes/, status/ and `dss.remediation`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

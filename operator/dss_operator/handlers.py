@@ -5,8 +5,6 @@ because they add finalizers and annotations to the resource. Run with `python -m
 `kopf run -m dss_operator.handlers`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import logging

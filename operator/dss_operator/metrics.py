@@ -1,7 +1,5 @@
 """The operator's own Prometheus metrics, served on /metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

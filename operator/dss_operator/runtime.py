@@ -4,8 +4,6 @@ There is one task per DSSCluster, one for all DSSBackups, and one for all DSSQue
 This module does not depend on kopf.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -4,8 +4,6 @@ Invalid values stop the process before it connects to anything, with one line pe
 code 78.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -4,8 +4,6 @@ observe.py reads the DSSCluster and its live Kubernetes objects. From those, sta
 status, and plan.py computes the writes to make (`Action`). apply.py executes the writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, Literal

@@ -1,7 +1,5 @@
 """Queue partitions on the simulated Raft nodes, with metadata that is not replicated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Jobs that never finish: a consumer sends the next step before it acknowledges its own."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

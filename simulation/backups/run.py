@@ -1,7 +1,5 @@
 """Takes backups of one seed's cluster, and lets the jobs continue from each of them."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Mapping, Set

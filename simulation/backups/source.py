@@ -1,7 +1,5 @@
 """The simulated cluster as `create_backup` sees it. Simulated time passes during each call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, TypeVar

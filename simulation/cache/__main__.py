@@ -4,8 +4,6 @@ Exit code 1 means that an invariant was violated, and the shortest trace to it i
 2 means an unknown scenario.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Checks the cache's availability and linearizability under a sequence of faults."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Cache nodes that run the real services on a simulated network, backing store and clock."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

@@ -9,8 +9,6 @@ explored in every order, including the announcement that a node has failed, the 
 keys, and client requests.
 """
 
-from __future__ import annotations
-
 from typing import Final, get_args
 
 import msgspec

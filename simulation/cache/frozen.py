@@ -9,8 +9,6 @@ Two nodes with the same snapshot are in the same state. The reverse is not guara
 may visit a state twice, but it never skips one.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import sys

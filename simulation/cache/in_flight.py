@@ -1,7 +1,5 @@
 """The messages and pending events that the cache model checker delivers in every order."""
 
-from __future__ import annotations
-
 import msgspec
 
 from dss.server.backing_store.ledger import Stamp

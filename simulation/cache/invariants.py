@@ -5,8 +5,6 @@ matches the key's state at some moment between the request and the response. Tha
 linearizability without searching for an order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 from typing import Final, NamedTuple

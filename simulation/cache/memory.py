@@ -4,8 +4,6 @@ The store's contents are an immutable tuple of rows, so that they can be part of
 checker explores. Each operation takes such a tuple and returns a new one.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import weakref
 from typing import Any, Final

@@ -9,8 +9,6 @@ A node's step depends only on the node's state, the event and the time. The prod
 code therefore runs once for each distinct step, and the result is memoized (frozen.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Any, Final, NamedTuple

@@ -7,8 +7,6 @@ expires. Races between a client's requests and invalidations are covered by
 tests/unit/server/core/mesi/cache_near.py instead.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

@@ -9,8 +9,6 @@ running server is its name. A restart replaces that name with its upper-case for
 is remembered.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeVar, get_args

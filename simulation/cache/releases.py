@@ -1,7 +1,5 @@
 """Loads the cache service of this release and of 0.2.0, and adapts both to simulated time."""
 
-from __future__ import annotations
-
 import importlib
 import random
 import subprocess

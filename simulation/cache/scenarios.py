@@ -4,8 +4,6 @@ pytest runs `QUICK`, and `LONG` has the larger ones. All operations use the same
 (`A`) is always that key's home: the node that coordinates access to it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from simulation.cache.in_flight import Link

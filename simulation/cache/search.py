@@ -4,8 +4,6 @@ Every state is checked for safety. A state with nothing in flight is also checke
 advances until every client has its result and every node can serve a read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

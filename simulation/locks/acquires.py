@@ -3,8 +3,6 @@
 Commands are checked in Raft log order. rules.py adds the checks of all other commands.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

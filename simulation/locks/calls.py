@@ -1,7 +1,5 @@
 """The requests of a simulated lock client, and its view of a session."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any, Final
 

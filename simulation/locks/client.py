@@ -3,8 +3,6 @@
 Its tasks are generators. They yield a time to sleep or a `Call` to make, and are sent the response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ It follows the log to decide whether a command must be executed or is a retry, a
 every retry must get (docs/guides/locks.md). It shares no code with the real state machine.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -6,8 +6,6 @@ command's retries, all attempts count as one operation. That operation lasts fro
 to the first response that the client received.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

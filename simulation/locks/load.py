@@ -12,8 +12,6 @@ There are four checks, in addition to the log-order checks in rules.py:
 * Liveness: once the clients stop, every session expires and every lock becomes free.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import Counter

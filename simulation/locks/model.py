@@ -4,8 +4,6 @@ It reimplements the rules of docs/guides/locks.md (mode compatibility, queue ord
 with plain lists and full scans. It shares no code with the real state machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -21,8 +21,6 @@
 The checker shares only the command structs with the real state machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Every scenario ends with all of its locks released. If a client cannot be sure t
 released, it stops using its session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any, Final
 

@@ -8,8 +8,6 @@ must be larger than all tokens observed before it.
 Both the simulator and the fault tests of real nodes (tests/processes) use this specification.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import msgspec

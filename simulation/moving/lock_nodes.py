@@ -4,8 +4,6 @@ All lock nodes see the same metadata changes, each with a random lag. Consensus 
 elsewhere (raftsim.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """An asyncio event loop in simulated time, which pauses and dies with its simulated process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context

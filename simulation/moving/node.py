@@ -1,7 +1,5 @@
 """A simulated queue node, whose partition replicas are created and removed by production code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 

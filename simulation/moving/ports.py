@@ -1,7 +1,5 @@
 """Simulated versions of the consensus and transport interfaces that the queue services use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Simulates queue nodes joining and leaving under load and faults, which moves partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 That is many times faster than a seed, and so reaches the rare rules of the state machine.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from heapq import heappop, heappush

@@ -10,8 +10,6 @@ After the faults end, all damage must be repaired. After the queues are drained,
 shrink to about what the remaining dead letters need.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ Tokens are fractions, no key's bucket is ever forgotten, and leases and ranks ar
 the messages each time. The state machine does none of this, so the two are unlikely to share a bug.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import Counter, defaultdict

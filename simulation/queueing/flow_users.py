@@ -1,7 +1,5 @@
 """The simulated users of fair and limited queues. See users.py for how a user works."""
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """The reference model's record of how messages end: the queues' histories, and their clock."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

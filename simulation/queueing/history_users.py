@@ -1,7 +1,5 @@
 """The simulated users of histories and cancellation. See users.py for how a user works."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ the first replica that applies each log entry, as a status lookup does. replica.
 others with it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.core.queues import endings

@@ -14,8 +14,6 @@ module checks the guarantees that clients can observe:
 * A delay on the wall clock does not end early, unless a node's clock jumps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 

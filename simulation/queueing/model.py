@@ -6,8 +6,6 @@ which sends are duplicates; and how each message ends. Each queue's state is in 
 limits and fair order are in flow_model.py, and its history is in history_model.py.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

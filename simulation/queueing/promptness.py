@@ -5,8 +5,6 @@ until `take_ready` names its queue. A token counts only once a log entry records
 `next_due_ms` requests. A mistake in these stalls consumers, although every result is correct.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 It uses linear scans instead of heaps and counters, so that it is easy to verify by reading.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from dss.server.core.queues.commands import QueueSettings

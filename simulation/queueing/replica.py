@@ -5,8 +5,6 @@ and in which expired deduplication ids and full buckets they still store. Their 
 receive results therefore cannot be compared byte by byte.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The simulated users that recreate and restore queues. See users.py for how a user works."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """The reference model of how the keys of a fair queue share its rate."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

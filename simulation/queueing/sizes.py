@@ -1,7 +1,5 @@
 """Scales the sizes and intervals of queue storage down, so that a short run reaches them."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ into the generator. Users crash while holding messages, cancel receives in progr
 timeouts, and present stale or guessed receipts. load.py runs them and checks the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Injects the events of a sequence into a simulation, in place of its random faults."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from typing import Final, cast

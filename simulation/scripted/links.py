@@ -5,8 +5,6 @@ neither end is notified. The same is true if a machine loses power. The real hea
 detect the silence, as they must behind a proxy that keeps the connection alive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from functools import partial

@@ -1,7 +1,5 @@
 """The lock nodes under sequences of faults. Implements `sequences.runner.Service`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """A simulated node with the real links, heartbeats, forwarding and leadership transfers."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
 

@@ -1,7 +1,5 @@
 """The clients that show whether a Raft group accepts writes through a node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 

@@ -3,8 +3,6 @@
 The lock nodes, which assign the partitions, stay available.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, cast
 

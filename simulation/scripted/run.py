@@ -3,8 +3,6 @@
 Raft's invariants and the workloads' reference models check safety throughout.
 """
 
-from __future__ import annotations
-
 import random
 import warnings
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A failing sequence is shrunk and printed as a command that replays it, and the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

@@ -3,8 +3,6 @@
 An example is `kill cache-1 +200ms; cut lock-1>lock-2; cut cache-2 store; cold-start lock-1,lock-2`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Draws a valid sequence of events from a seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from typing import Final

@@ -3,8 +3,6 @@
 The client reaches every running node. A link with a one-way cut counts as failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import combinations
 from typing import Final

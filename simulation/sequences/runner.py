@@ -1,7 +1,5 @@
 """Runs one sequence on a service's simulator, and shrinks it if it fails."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import logging

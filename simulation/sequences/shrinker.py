@@ -1,7 +1,5 @@
 """Reduces a failing sequence by delta debugging."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from simulation.sequences.events import ON_SUBSETS, Event, Events

@@ -3,8 +3,6 @@
 A node is named `ROLE-NUMBER`. The nodes with the same number share a machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import combinations

@@ -3,8 +3,6 @@
 Exit with code 1 if a bug goes undetected.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

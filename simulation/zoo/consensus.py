@@ -1,7 +1,5 @@
 """Deliberate bugs in consensus and storage, which the simulator must detect."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any, Final

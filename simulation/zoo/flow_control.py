@@ -1,7 +1,5 @@
 """Planted bugs in queue limits, fair queues and unique messages."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final

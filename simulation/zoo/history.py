@@ -1,7 +1,5 @@
 """Planted bugs in histories and cancellation, which the queue simulation must detect."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final

@@ -5,8 +5,6 @@ With these bugs, a replica either runs at the wrong level or is sent a level tha
 not support.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Planted bugs in lock modes, wait queues and deduplication."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Planted bugs in lock sessions, fencing tokens and the leader behaviour that they rely on."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Planted bugs in moving partitions between queue nodes, which the simulator must detect."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Planted bugs in the storage of queue payloads, which the queue simulation must detect."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final

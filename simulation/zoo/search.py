@@ -4,8 +4,6 @@
 what that seed does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Planted bugs that make timers fire at the wrong time, or leave requests without a response."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any, Final

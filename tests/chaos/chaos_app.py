@@ -1,7 +1,5 @@
 """The application's process for one route: every workload and a `Worker`, on both clients."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The journal in which the application records what it experiences, for the judge."""
 
-from __future__ import annotations
-
 import os
 import time
 from functools import cache

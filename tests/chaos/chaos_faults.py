@@ -1,7 +1,5 @@
 """The ways to break the system. Each is a context manager that removes its fault on exit."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

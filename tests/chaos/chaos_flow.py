@@ -5,8 +5,6 @@ a lease was granted between its request and the response. The checks count a lea
 certain, so a slow response cannot cause a false alarm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import accumulate, pairwise
 

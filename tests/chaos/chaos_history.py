@@ -4,8 +4,6 @@ A later write or a cache node's copy would hide a write that the store has lost.
 use each key only briefly, and its history ends with a read from both Redis servers themselves.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import secrets

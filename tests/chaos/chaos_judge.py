@@ -1,7 +1,5 @@
 """Judge a cell of the failure matrix from the application's journal. This module does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping

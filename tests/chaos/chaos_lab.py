@@ -1,7 +1,5 @@
 """The system under test: supervised nodes, Redis, nginx and the application's processes."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -4,8 +4,6 @@ The limits are promises of docs/guides/guarantees.md and docs/operations/failure
 cell fails, fix the product or change the promise, not only the limit.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from signal import SIGKILL, SIGTERM
 

@@ -1,7 +1,5 @@
 """nginx in front of a local cluster, with the configuration that the manual shows."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Write the last run of the failure matrix to its page in the manual (`make chaos-page`)."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

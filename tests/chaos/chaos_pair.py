@@ -1,7 +1,5 @@
 """The lab with a Redis pair as its backing store, and the ways to break the pair."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Run cells of the failure matrix, one after another, on the same cluster and application."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

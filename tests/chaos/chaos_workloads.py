@@ -3,8 +3,6 @@
 A step is written once for both clients: it passes the result of each SDK call to `resolve`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """The clients of a fault sequence: probes of each service, and a light background workload."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A cluster of real nodes and Redis servers, to which the events of a fault sequence apply."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -3,8 +3,6 @@
 The server is this file, run as a program. It imports one release, and executes JSON commands.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """What the clients saw during a fault sequence, and the checks of its safety."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import combinations

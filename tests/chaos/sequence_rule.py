@@ -1,7 +1,5 @@
 """What the availability rule requires of the clients and of `dss status`. This does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Run one fault sequence on a new cluster, and check availability and safety."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Helpers that run Docker Compose projects for tests, and collect their logs on failure."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -4,8 +4,6 @@ The schemas follow Grafana's documentation (provisioning; dashboard JSON model),
 fields, because Grafana would silently ignore a misspelled one.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ unavailable, that service is skipped with a warning, and only its files are vali
 `DSS_COMPOSE_NO_CACHE=1` builds the image without Docker's cache.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

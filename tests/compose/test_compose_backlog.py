@@ -5,8 +5,6 @@ millions of messages fill a node's memory. A full cluster must refuse sends, and
 queues, restart a node, make a backup, restore it, and be drained.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

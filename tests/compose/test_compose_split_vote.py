@@ -5,8 +5,6 @@ backoff resolves the split vote. In the second the nodes ignore the backoff, so 
 be restarted. A lock that was held before is still held afterwards.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -5,8 +5,6 @@ A node receives the values that Compose parses from the file, so the check must 
 exactly when a node accepts those values.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Grafana's files match the schemas, and the schemas reject mistakes that Grafana would ignore."""
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path

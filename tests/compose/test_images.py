@@ -1,7 +1,5 @@
 """The built images contain the locked packages, and their SBOMs list everything installed."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

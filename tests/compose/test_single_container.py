@@ -1,7 +1,5 @@
 """`dss serve` in one container: the manual's `docker run`, and the shop's Compose file."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shlex

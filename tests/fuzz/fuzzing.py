@@ -9,8 +9,6 @@ Failures do not raise. The first failure of each kind is recorded with its reque
 reported at the end.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

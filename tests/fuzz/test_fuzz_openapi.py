@@ -3,8 +3,6 @@
 `make test-slow` runs a small sample, and `make fuzz` runs FUZZ_CASES (20,000) requests.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

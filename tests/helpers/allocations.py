@@ -1,7 +1,5 @@
 """Measure the memory that the I/O-free state machines in `dss.server.core` allocate."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable, Iterator

@@ -13,8 +13,6 @@ random. The clock replaces `time.monotonic` and its relatives, and it has two mo
 The wall clock (`time.time`) is never changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors

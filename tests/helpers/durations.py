@@ -1,7 +1,5 @@
 """A pytest plugin that records the duration of every test, and lists the slowest ones."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path, PurePosixPath

@@ -3,8 +3,6 @@
 conftest.py imports this module before pytest can rewrite it: PYTEST_DONT_REWRITE.
 """
 
-from __future__ import annotations
-
 import compileall
 import re
 import sys

@@ -1,7 +1,5 @@
 """The recovery time for each fault, which processes/conftest.py prints at the end of a run."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Skips the waits of an `async def` unit test that uses no sockets."""
 
-from __future__ import annotations
-
 import functools
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Pytest marks for tests that are slow, or need Linux or a newer Python."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import Any

@@ -3,8 +3,6 @@
 docs/internals/testing.md describes `--shard` and TEST_NO_SKIPS.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Generator, Iterator

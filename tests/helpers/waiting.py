@@ -4,8 +4,6 @@ The default timeouts only stop a test that hangs. They are long because work tha
 take minutes on a busy machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Fixtures. Most tests share one cluster of eight processes; tests that stop it start their own."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack

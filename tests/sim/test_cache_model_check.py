@@ -3,8 +3,6 @@
 `python -m simulation.cache` also checks the larger scenarios.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """A replica that returns to a different backlog, with a disk that cannot hold both backlogs."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the simulation reaches every rule of flow control, and that the rules hold."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from itertools import islice

@@ -1,7 +1,5 @@
 """Disks that fill at any moment, among other faults, stop no node and break no invariant."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

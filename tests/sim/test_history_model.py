@@ -1,7 +1,5 @@
 """Tests that the simulation reaches every rule of history and cancellation, and that they hold."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

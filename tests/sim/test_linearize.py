@@ -1,7 +1,5 @@
 """Tests the linearizability checker with fixed examples, brute force and mutated histories."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Runs a few seeds of the partition move simulation. `make sim` runs more."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 

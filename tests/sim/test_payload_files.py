@@ -1,7 +1,5 @@
 """Tests that the simulation reaches the rare events of payload storage, and what it found there."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from itertools import islice

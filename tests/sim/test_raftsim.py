@@ -1,7 +1,5 @@
 """Tests the simulator: a sample of seeds, determinism, and detection of the planted bugs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

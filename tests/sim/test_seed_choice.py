@@ -1,7 +1,5 @@
 """Tests how `python -m simulation` selects the seeds to run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

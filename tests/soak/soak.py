@@ -1,7 +1,5 @@
 """Runs a cluster under a light load with client and worker churn, and fails on a resource leak."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

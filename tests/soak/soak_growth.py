@@ -1,7 +1,5 @@
 """Decides whether a series of samples keeps growing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 TOLERANCE = {"MiB": 2.0, "descriptors": 4, "connections": 4, "threads": 2, "sessions": 10}

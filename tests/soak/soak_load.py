@@ -3,8 +3,6 @@
 Names come from a fixed set and stored data expires, so no resource has a reason to grow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

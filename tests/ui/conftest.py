@@ -1,7 +1,5 @@
 """Chromium, a cluster with one token for each role, and a page that is signed in to it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The console in a browser tab, with the steps that many tests share."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The web console in Chromium, on a real cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The web console while a cluster is scaled or upgraded, or its backing store fails."""
 
-from __future__ import annotations
-
 import pytest
 from console_page import expect
 

@@ -1,7 +1,5 @@
 """The web console searches all queues and their histories, and acts on many tasks."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The web console shows, searches and cancels tasks, and lists their schedules."""
 
-from __future__ import annotations
-
 import os
 import time
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Gives most unit tests a fake monotonic clock, so that a busy machine causes no timeouts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

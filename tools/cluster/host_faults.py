@@ -1,7 +1,5 @@
 """Give a running process a slow, hung or full disk, or a wrong clock. Needs Linux and `cc`."""
 
-from __future__ import annotations
-
 import atexit
 import shutil
 import struct

@@ -1,7 +1,5 @@
 """Send HTTP requests to real processes. For https:// URLs, DSS_CA_FILE names the CA."""
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The addresses and the state of a cluster on 127.0.0.1, however its nodes were started."""
 
-from __future__ import annotations
-
 import os
 import sys
 from abc import ABC, abstractmethod

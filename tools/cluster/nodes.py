@@ -1,7 +1,5 @@
 """A cluster whose node processes the caller starts and stops, without `dss up`."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

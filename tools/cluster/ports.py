@@ -5,8 +5,6 @@ process reserves a block of ports and allocates only from that block. All blocks
 ephemeral range, from which the kernel picks the local port of a connection.
 """
 
-from __future__ import annotations
-
 import atexit
 import itertools
 import random

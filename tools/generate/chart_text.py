@@ -7,8 +7,6 @@ The objects may contain these placeholders:
     $x                    as a value or list item, is replaced by the text block named `x`
 """
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

@@ -3,8 +3,6 @@
 values.yaml, values.schema.json and the table in the chart's README all derive from this list.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

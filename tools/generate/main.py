@@ -5,8 +5,6 @@ Writes every generated file that is out of date. With `--check`, lists those fil
 Exit codes: 0 on success, 1 if `--check` found a stale file, 2 for a usage error.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

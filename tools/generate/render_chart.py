@@ -4,8 +4,6 @@ The templates are the objects in manifests/ with Helm values substituted, so the
 manifests cannot drift apart.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The page is built from the parsers' arguments, because the layout of argparse's 
 between Python versions.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterator

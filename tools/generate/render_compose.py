@@ -7,8 +7,6 @@ Nor is a check inside the containers enough: `up -d` would replace the running o
 success. Instead, each service extends a template of GUARD_FILE, which explains the mechanism.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.deploy.model import (

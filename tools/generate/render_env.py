@@ -1,7 +1,5 @@
 """Render `.env.example` and docs/configuration.md from the environment variables' definitions."""
 
-from __future__ import annotations
-
 import json
 import textwrap
 

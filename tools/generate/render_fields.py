@@ -1,7 +1,5 @@
 """Render the reference pages of the Kubernetes resources from their CRDs' schemas."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

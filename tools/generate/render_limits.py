@@ -3,8 +3,6 @@
 The values and the notes come from the constants in base/limits.py and their docstrings.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """Render manifests/: the operator's installation manifests and the sample resources."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The metrics come from running the code that registers them, with a mock in place
 Mocks are enough, because that code reads a service's values only during a Prometheus scrape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 from unittest.mock import Mock

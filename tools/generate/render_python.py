@@ -4,8 +4,6 @@ griffe reads the source without importing it, so the page does not depend on the
 on whether Django and Dramatiq are installed.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 from collections.abc import Iterator

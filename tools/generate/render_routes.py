@@ -1,7 +1,5 @@
 """Render docs/reference/routes.md from the routes that the nodes serve."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.api.common.routes import Route

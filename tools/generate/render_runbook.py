@@ -1,7 +1,5 @@
 """Render docs/reference/runbook.md, the page that every alert's `runbook` annotation links to."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Test a seeded sample of mutants. A second run with the same seed resumes the first."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

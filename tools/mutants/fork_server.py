@@ -4,8 +4,6 @@ A line of JSON arguments on stdin starts a run, and the next line ends it. Each 
 namespace, so the kernel ends all of its processes with it. Nothing of DSS is imported here.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """Selects the tests for a mutant, decides whether they kill it, and computes the score."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final

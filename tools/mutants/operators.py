@@ -1,7 +1,5 @@
 """Generates the mutants of a module. Only this module needs the `mutants` extra."""
 
-from __future__ import annotations
-
 import ast
 from collections import Counter
 from collections.abc import Iterator

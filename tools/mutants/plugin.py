@@ -1,7 +1,5 @@
 """The pytest plugin that selects the tests in a sandbox, and records each one in a journal."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

@@ -4,8 +4,6 @@ A probe before each statement sets a byte in a file that all processes map. Unli
 hardly slows a test down, and includes shared nodes and children that end by SIGKILL.
 """
 
-from __future__ import annotations
-
 import ast
 from typing import Final
 

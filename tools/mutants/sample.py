@@ -1,7 +1,5 @@
 """Mutants, the code that may be mutated, and seeded samples."""
 
-from __future__ import annotations
-
 import ast
 import difflib
 import hashlib

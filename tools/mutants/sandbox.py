@@ -4,8 +4,6 @@ A mutant may signal the wrong process or connect to the wrong host. The tests th
 own process ids and network. The kernel also ends all their processes when pytest or this tool ends.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

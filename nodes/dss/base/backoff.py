@@ -1,7 +1,5 @@
 """Exponential backoff, for the retry loops of the nodes, the SDK and the operator."""
 
-from __future__ import annotations
-
 import random
 from typing import Final, NamedTuple
 

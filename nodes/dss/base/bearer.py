@@ -5,8 +5,6 @@ library that rejects such a header quotes it in a traceback or a log, which leak
 token is therefore validated here, before it is used.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

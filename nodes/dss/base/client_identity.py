@@ -1,7 +1,5 @@
 """The HTTP headers with which a client identifies itself as a lock holder or a consumer."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ counter on Windows. (Before Python 3.13, `time.monotonic` on Windows ticks only 
 too coarse for the short leases under which a client caches values in its own memory.)
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

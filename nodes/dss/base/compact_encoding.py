@@ -5,8 +5,6 @@ WebSocket. A node of an older release ignores the header, so the client must det
 each response from its fields.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 HINTS_HEADER: Final = "DSS-Leader-Hints"

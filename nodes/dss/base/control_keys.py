@@ -10,8 +10,6 @@ Celery namespace, optionally followed by a `global_keyprefix`:
     dss/schedules/QUEUE/NAME          last runs of Worker schedules
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

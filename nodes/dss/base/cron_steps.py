@@ -4,8 +4,6 @@ A step restarts with each hour, day or other period. Cron parsers accept `*/90` 
 same, and run it every 60 minutes.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

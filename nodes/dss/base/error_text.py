@@ -5,8 +5,6 @@ have no distinct code. The SDK and the CLI recognize those errors by their text,
 module. Released clients match the same phrases, so nodes must keep sending them.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

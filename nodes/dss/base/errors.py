@@ -3,8 +3,6 @@
 The same `code` and message appear on the command line, in HTTP responses (RFC 9457) and in logs.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.base.redaction import redact

@@ -3,8 +3,6 @@
 Escapes are written as in JSON. A JSON document therefore keeps its meaning in `escape_lines`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """The address of a worker's health endpoint, which the worker and `dss worker-health` both read."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from ipaddress import ip_address

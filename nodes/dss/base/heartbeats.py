@@ -1,7 +1,5 @@
 """The heartbeat in which a worker describes its work on one queue to a queue node."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 from zlib import crc32
 

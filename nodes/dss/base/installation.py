@@ -1,7 +1,5 @@
 """How clients and nodes compare their installation ids (docs/guides/client.md)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.base.errors import DssError

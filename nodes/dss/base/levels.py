@@ -10,8 +10,6 @@ This module must keep its path. A released operator imports it in the image of a
 to read that release's level before an upgrade (deploy/kube/trial.py).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 BASE_LEVEL: Final = 1

@@ -4,8 +4,6 @@ A name has 1 to NAME_BYTES_MAX bytes of UTF-8, and none of its slash-separated s
 `.` or `..`. A check only reports a problem; each caller raises its own error.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

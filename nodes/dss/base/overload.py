@@ -1,7 +1,5 @@
 """What nodes and clients agree on about overload (docs/reference/streams.md#overload)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 ADMISSION_HEADER: Final = "DSS-Admission"

@@ -8,8 +8,6 @@
 * `conceal` and `repr_without` keep a secret out of the repr of an object that holds it.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re

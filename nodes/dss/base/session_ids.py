@@ -4,8 +4,6 @@ A session id is a secret: any client that knows it can act as the session. The s
 SHORT_ID_CHARS characters, which leaves 96 of the 128 random bits hidden.
 """
 
-from __future__ import annotations
-
 import string
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The hash slots of cache keys. Nodes and clients must compute the same slot for a key."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final

@@ -1,7 +1,5 @@
 """Measures the progress of a socket's output, which the kernel's send buffer would hide."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from contextlib import suppress

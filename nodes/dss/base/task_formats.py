@@ -10,8 +10,6 @@ the rerun, and deletes only that version afterwards. A refused rerun thus keeps 
 result of a fast new run is never deleted.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

@@ -17,8 +17,6 @@ application may use a similar name, such as `shop/task/7`, and sparing its key w
 outdated value in the cache. There, the value must match too.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -9,8 +9,6 @@ Every long-lived task, thread and timer uses one of these:
 tests/unit/base/test_loop_inventory.py finds the loops that use neither.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """The trust rules of every TLS link, and the contexts with which clients apply them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

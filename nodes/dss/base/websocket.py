@@ -8,8 +8,6 @@ On a slow link, a ping waits behind a large message. The receiver of such a mess
 unsolicited pongs (RFC 6455 §5.5.3) while bytes arrive, which also pass through proxies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

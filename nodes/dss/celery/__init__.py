@@ -67,8 +67,6 @@ Scheduling and migration:
 * `transfer`: moves waiting tasks between Redis and DSS, for `dss move-tasks`.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from importlib import import_module

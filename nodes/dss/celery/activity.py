@@ -5,8 +5,6 @@ handling of a task's outcome exclude each other, and a child gets its next task 
 A task whose function has ended is not interrupted, because Celery may have stored its outcome.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

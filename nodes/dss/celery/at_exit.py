@@ -1,7 +1,5 @@
 """Cleans up when a process exits. Celery never closes the pooled connections of a producer."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

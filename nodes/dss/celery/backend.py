@@ -1,7 +1,5 @@
 """Celery's result backend on the cache. Results are as durable as the cache's backing store."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -6,8 +6,6 @@ briefly, so a write is synchronous while the cache is healthy. A task's acknowle
 until its writes are done, so the task is redelivered if the worker stops first.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

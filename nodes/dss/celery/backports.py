@@ -4,8 +4,6 @@ Each fix is installed only if Celery lacks it, and affects only DSS's URLs and m
 addition, the repr of Celery's settings hides DSS's tokens in all versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from typing import Any

@@ -6,8 +6,6 @@ same run again. The message's deduplication id is derived from the time of the p
 queue drops that duplicate. The same holds for a leader that was paused and has been replaced.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each binding is one message in a paused queue, which clients only peek at.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set
 from contextlib import suppress
 from typing import Final, Generic, TypeVar

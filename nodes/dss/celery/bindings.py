@@ -9,8 +9,6 @@ that includes those records has the row _COMPLETE. A publisher that misses this 
 value, because the cache may have lost it and regained only the bindings of the running consumers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -3,8 +3,6 @@
 A waiting task has a notice (base/task_formats.py).
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A kombu channel: the AMQP operations that kombu's producers, consumers and queues call."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -12,8 +12,6 @@ loaded value then marks the chord as finished. If an outage outlasts the load le
 sends the body too, and the queue drops that duplicate.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

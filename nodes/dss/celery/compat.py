@@ -4,8 +4,6 @@ Most of them are needed only in an outage, at a time limit or for a cancellation
 checks them when it starts, so that an incompatible version is noticed before such an event.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from inspect import unwrap

@@ -11,8 +11,6 @@ repetition of the same send may be dropped, so the id that a queue gets has a sc
 A worker sends the later steps. Before a task runs, it gives new ids to those that share its own.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar

@@ -5,8 +5,6 @@ unchanged kombu body. Unlike kombu's usual envelope, this needs no Base64, so a 
 use almost all of the size limit.
 """
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Gives a final result to the tasks that no worker receives, so that `get()` does not hang."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ The SDK retries a full queue for a few seconds, within each of kombu's attempts.
 the sender's `retry` option to the transport, so this module reads it in `Producer.publish`.
 """
 
-from __future__ import annotations
-
 from functools import cache, wraps
 from typing import Any
 

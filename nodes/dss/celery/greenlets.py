@@ -1,7 +1,5 @@
 """Completes the stop of a task in Celery's gevent pool, which only raises an exception in it."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Warns about settings that other brokers or backends read, and that have no effect on DSS."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from functools import lru_cache

@@ -21,8 +21,6 @@ pool has its next task queued, they wait until they free half of the prefetch li
 worker needs fewer receives. Both waits end after LINGER_S.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable

@@ -8,8 +8,6 @@ the key depends on the step's own queue: see `Layouts.accepts_inherited_key`.
 The same hook separates the later steps that share the task's `dedup_id` (dedup_ids.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache, wraps
 from typing import Any, Final

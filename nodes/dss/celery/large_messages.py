@@ -5,8 +5,6 @@ followed by the task's id. Each queue gets a copy of its own, which is deleted o
 acknowledged. An older worker cannot decode a stub, and makes it a dead letter that can be redriven.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable

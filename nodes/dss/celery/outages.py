@@ -8,8 +8,6 @@
 `worker.py` sets the context variables that identify the first two.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

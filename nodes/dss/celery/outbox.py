@@ -1,7 +1,5 @@
 """Declares queues, and sends the published messages of one broker connection to them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict, deque

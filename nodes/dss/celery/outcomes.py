@@ -1,7 +1,5 @@
 """Handles the end of a task in Celery's pool: snoozes, and freeing the task's slots promptly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

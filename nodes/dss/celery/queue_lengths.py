@@ -1,7 +1,5 @@
 """Supports `channel.client.llen(queue)`, which health checks for a Redis broker commonly call."""
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 from kombu.exceptions import ChannelError

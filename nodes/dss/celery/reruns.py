@@ -1,7 +1,5 @@
 """Lets a task that a user has rerun or redriven start without the remains of its earlier run."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import Any, Final, Literal

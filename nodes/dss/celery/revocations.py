@@ -7,8 +7,6 @@ broadcast. While the summary is missing, no lookup is needed. During an outage, 
 the summary replaces the lookup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

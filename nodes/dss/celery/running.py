@@ -4,8 +4,6 @@ A task in the worker's own process uses its `Delivery`. A prefork child uses a s
 memory, which the worker reads for each heartbeat.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import zlib

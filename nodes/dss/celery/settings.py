@@ -5,8 +5,6 @@ token. It does not mask a URL's user name, or the transport options in `celery i
 token in either place is therefore refused.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from dataclasses import dataclass, field, replace

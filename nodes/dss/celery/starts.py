@@ -5,8 +5,6 @@ that runs in the worker's main process, so worker.py guards the pool's `on_apply
 brokers pass through unchanged.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import cache, partial, wraps

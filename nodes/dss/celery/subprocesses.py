@@ -9,8 +9,6 @@ Each task has its own mark (dss/client_common/processes/linux.py), so the daemon
 are spared.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

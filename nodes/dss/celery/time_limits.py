@@ -4,8 +4,6 @@ Celery's limits include storing the result and sending the successors, so an out
 fail a task that has done its work. Only the prefork and gevent pools enforce time limits.
 """
 
-from __future__ import annotations
-
 import time
 from array import array
 from collections.abc import Callable, Iterator

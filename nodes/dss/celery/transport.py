@@ -1,7 +1,5 @@
 """The kombu transport for `dss://` URLs, and its connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Ends the wait for a result that will never be stored (client_common/task_tracker.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property

@@ -4,8 +4,6 @@ Celery's signals can neither wrap a task nor hold an acknowledgement, and the tr
 loaded too late to add a bootstep. This module therefore wraps the start of the worker's consumer.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import mmap

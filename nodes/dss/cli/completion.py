@@ -1,7 +1,5 @@
 """`dss completion`: prints a static completion script, so that pressing Tab starts no Python."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `dss` command: builds the command tree, runs a command and maps errors to exit codes."""
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import importlib

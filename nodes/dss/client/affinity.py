@@ -8,8 +8,6 @@ to save two thread switches. It may send requests with `Channel.call`, but it mu
 `to_io_thread` before it uses asyncio or changes any of the client's state.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

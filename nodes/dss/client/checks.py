@@ -3,8 +3,6 @@
 The nodes validate every request again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final, TypeAlias

@@ -8,8 +8,6 @@ Example:
         price = await client.cache.get("price/42")
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import AsyncIterator, Generator, Mapping, Sequence

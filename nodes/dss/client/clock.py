@@ -3,8 +3,6 @@
 Suspended time must count, because the client's leases on the nodes can expire during a suspend.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ The methods that raise these errors are hidden from type checkers, so that a typ
 reports the wrong kind of `with`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 

@@ -1,7 +1,5 @@
 """The SDK's own error classes, and the mapping from a node's response to an exception."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

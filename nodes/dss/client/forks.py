@@ -3,8 +3,6 @@
 The parent's threads do not exist there, and the sockets still belong to the parent.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Encodes values as JSON, and rejects those that JSON would silently corrupt."""
 
-from __future__ import annotations
-
 import math
 import sys
 from types import GenericAlias

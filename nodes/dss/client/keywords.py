@@ -1,7 +1,5 @@
 """Types for type checkers, mainly of the keyword arguments that methods take as `**options`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from os import PathLike

@@ -1,7 +1,5 @@
 """Records each event loop's open clients, for tasks and `cached` functions that are given none."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

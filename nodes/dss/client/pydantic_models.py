@@ -4,8 +4,6 @@ pydantic is optional and slow to import. A program that has a model has already 
 module looks it up in `sys.modules`. Only `validator_of` imports it, for a type such as `Path`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager

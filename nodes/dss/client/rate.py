@@ -1,7 +1,5 @@
 """The rate limit of a queue, or of each of its keys."""
 
-from __future__ import annotations
-
 import msgspec
 
 from dss.client.checks import Duration

@@ -1,7 +1,5 @@
 """Lets handlers that were written for redis-py catch the outages of a DSS cache backend."""
 
-from __future__ import annotations
-
 import copy
 import copyreg
 from functools import cache

@@ -1,7 +1,5 @@
 """Signatures of user functions, for the decorators that bind their arguments."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

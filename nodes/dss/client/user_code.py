@@ -4,8 +4,6 @@ That code may block, or query a database in the caller's transaction. If a block
 an event loop in another thread, the code must not run on that loop, which renews locks and leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine

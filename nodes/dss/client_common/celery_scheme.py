@@ -4,8 +4,6 @@ Every integration calls `register` when it loads. This module imports nothing el
 the `celery` command also loads it for applications that use another broker.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from importlib import import_module
 from typing import Any

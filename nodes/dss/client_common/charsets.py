@@ -1,7 +1,5 @@
 """Decodes text by the charset of its content type, for the SDK and the command line."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The endpoints that clients use by default, and those that they discover."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Any, Final

@@ -13,8 +13,6 @@ The exceptions are a stored failure and a confirmed end, which a redrive or a re
 waiter checks that once before it reports them, with a short timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict

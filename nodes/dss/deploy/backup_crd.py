@@ -1,7 +1,5 @@
 """The names of the DSSBackup resource, and the parser for its `spec`."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The `spec` of a DSSBackup, and the backup location that `spec.restoreFrom` also uses."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

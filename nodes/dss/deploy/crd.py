@@ -1,7 +1,5 @@
 """The names of the DSSCluster resource, and the parser for its `spec`."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The encoded field names are those of the custom resource (`dss.io/v1alpha1`). cr
 CRD's schema from these structs, including their ranges and descriptions.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Render a cluster as local processes, with an environment and a URL for each node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from urllib.parse import quote

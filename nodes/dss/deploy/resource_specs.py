@@ -1,7 +1,5 @@
 """The `spec` of DSSQueue and of DSSUser. As in spec.py, users read the descriptions."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, field

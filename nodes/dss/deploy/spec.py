@@ -7,8 +7,6 @@ A field with a regex pattern can describe the expected format in `Meta(extra={"m
 API server shows that message when it rejects a value.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 import msgspec

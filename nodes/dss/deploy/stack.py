@@ -4,8 +4,6 @@ Compose passes these settings to the containers. As in Compose, the shell's vari
 precedence over the file's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Final

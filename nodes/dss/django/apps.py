@@ -1,7 +1,5 @@
 """The entry for INSTALLED_APPS, which loads this package before Django runs its system checks."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 

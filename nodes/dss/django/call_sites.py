@@ -1,7 +1,5 @@
 """Logs a warning once for each line of the application that causes it."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Django's system checks of the cache and session settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 from typing import Any, Final

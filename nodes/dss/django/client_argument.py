@@ -1,7 +1,5 @@
 """Accepts django-redis's `client` argument, which subclasses and wrappers pass on as None."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final, TypeVar

@@ -1,7 +1,5 @@
 """Redis's glob-style key patterns: `*`, `?`, `[a-c]`, `[^a]`, and `\\` before a literal."""
 
-from __future__ import annotations
-
 import re
 from itertools import takewhile
 from typing import Final

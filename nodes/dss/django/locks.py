@@ -14,8 +14,6 @@ outlasts the application's critical section, which has three consequences:
   that the nodes detect that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

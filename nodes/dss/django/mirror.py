@@ -12,8 +12,6 @@ The mirror lacks the writes of the unmirrored processes. Once those have stopped
 dss_mirror` makes it equal to the primary.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 from functools import partial
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Classifies the OPTIONS of a cache, which may have been written for a Redis backend."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping

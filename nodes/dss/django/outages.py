@@ -1,7 +1,5 @@
 """What the methods of a cache or its locks do when DSS is unavailable."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reports code that uses Redis through the cache, and may swallow the resulting exception."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from dss.django.call_sites import warn_once

@@ -1,7 +1,5 @@
 """Applies `scrubbed` to the methods of a cache or a session engine, including inherited ones."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import wraps

@@ -8,8 +8,6 @@ The options SERIALIZER and COMPRESSOR change the format. The signature then cove
 their classes, so a process with other options sees a miss instead of data that it cannot parse.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import pickle

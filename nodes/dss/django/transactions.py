@@ -5,8 +5,6 @@ savepoint, skips them if an earlier one raises, and refuses them without autocom
 therefore wraps the methods of the connection object that can end a transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from functools import wraps
 from typing import Any, Final, NamedTuple

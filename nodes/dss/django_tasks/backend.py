@@ -1,7 +1,5 @@
 """The backend class: its settings, enqueueing a task, and reading its result."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Finds a project's tasks. A name in a message or in the cache never causes an import."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from importlib import import_module

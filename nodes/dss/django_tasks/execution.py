@@ -1,7 +1,5 @@
 """Builds the `Worker` that runs a project's Django tasks, and runs one attempt of a task."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

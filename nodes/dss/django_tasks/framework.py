@@ -1,7 +1,5 @@
 """Imports the tasks framework from Django 6 or later, or else from its backport, django-tasks."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final

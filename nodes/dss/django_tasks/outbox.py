@@ -4,8 +4,6 @@ Such a task has no record in the cache until a worker starts it. Its row therefo
 message, and stands in for the record.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -10,8 +10,6 @@ older sites and workers know. The *queue key* also has the queue's name, so that
 keep projects apart. A process uses the queue key if its token does not allow the shared key.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable

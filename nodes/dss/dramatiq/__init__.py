@@ -8,8 +8,6 @@
 This module can be imported without Dramatiq. Accessing one of its classes then raises ImportError.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

@@ -7,8 +7,6 @@ the acks even if the client has disconnected, so a crash in the next task cannot
 task to run again. Acks that are sent without a receive wait for the node's response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Final

@@ -4,8 +4,6 @@ Like Dramatiq's time limit, a cancellation raises an exception in the actor's th
 arrive in Dramatiq's own code or in the thread's next message, so each actor's function is wrapped.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import update_wrapper

@@ -1,7 +1,5 @@
 """Dramatiq's result backend and rate limiter backend, on the cache."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

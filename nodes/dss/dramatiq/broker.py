@@ -10,8 +10,6 @@ lose the work. The broker therefore records the failure on the original message,
 nacks or rejects it instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

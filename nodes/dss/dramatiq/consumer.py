@@ -1,7 +1,5 @@
 """The consumer of `DssBroker`: passes messages to Dramatiq's worker, then acks or nacks them."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -4,8 +4,6 @@ Integers are stored as numbers, so that the nodes can increment them. Other valu
 Unpickling can run code, so each pickle is signed together with its key, and verified first.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import pickle

@@ -4,8 +4,6 @@ The steps are those of dss.django.mirror. Each write holds a DSS lock on its ses
 concurrent copy cannot undo a logout.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

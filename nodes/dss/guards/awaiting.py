@@ -1,7 +1,5 @@
 """Makes a forgotten `await` fail. Python only warns, and the unchecked writes would commit."""
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import inspect

@@ -5,8 +5,6 @@ code runs on blocking and asyncio drivers. An `Executor` hides the differences b
 A driver is identified by its module's name, and only SQLAlchemy is ever imported.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Generator, Mapping

@@ -5,8 +5,6 @@ runs before the handler, so a handler may still be working for an old holder whe
 request arrives. Writes that must not interleave need a second check in the data store (SqlGuard).
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Awaitable, Callable, MutableMapping

@@ -3,8 +3,6 @@
 It works with the blocking and asyncio clients of redis-py, without importing either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Any, Final, Protocol
 

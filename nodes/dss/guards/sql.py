@@ -3,8 +3,6 @@
 It works with any DB-API 2.0 driver, with asyncio drivers and with SQLAlchemy.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial

@@ -9,8 +9,6 @@ may be larger or smaller than the tokens that are still valid. Only the cluster 
 tokens (`POST /v1/locks/{name}/verify`).
 """
 
-from __future__ import annotations
-
 import threading
 
 from dss.base.errors import Conflict

@@ -4,8 +4,6 @@ A hit is admitted only after the cache has stored it. A race or a lost response 
 a hit that the limit allows, but cannot admit one too many.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator

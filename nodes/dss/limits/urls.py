@@ -1,7 +1,5 @@
 """Parses a storage URL. It has the form of Celery's broker URL, which kombu parses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit

@@ -7,8 +7,6 @@
 Each file is replaced atomically, because running nodes reload them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable

@@ -14,8 +14,6 @@
 Only the owner can read the directory, because it contains cached values and queued messages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

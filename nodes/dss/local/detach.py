@@ -6,8 +6,6 @@ that progress and errors look as they do in the foreground. When the cluster is 
 switches to its log file and notifies the parent through a pipe, and the parent exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

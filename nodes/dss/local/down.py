@@ -5,8 +5,6 @@ by now, or to another container. It writes the pid to the directory's stop file 
 `dss up` stops when it finds its own pid there. The directory's lock shows whether `dss up` runs.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final

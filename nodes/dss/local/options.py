@@ -1,7 +1,5 @@
 """The options of `dss up` and `dss serve`, and the commands that their error messages suggest."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import ClassVar, Final

@@ -3,8 +3,6 @@
 This is a separate module so that `dss status` does not have to import aiohttp.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

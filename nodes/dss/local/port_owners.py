@@ -4,8 +4,6 @@
 proc(5). On systems other than Linux, the process is reported as unknown.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

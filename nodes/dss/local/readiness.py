@@ -1,7 +1,5 @@
 """Polls the nodes' `/readyz` and Raft status, for the progress lines and table of `dss up`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

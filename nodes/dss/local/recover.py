@@ -1,7 +1,5 @@
 """`dss recover --data-dir`: finds the nodes in the data directory of `dss up` or `dss serve`."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress

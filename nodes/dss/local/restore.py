@@ -1,7 +1,5 @@
 """`dss restore --data-dir`: creates a data directory for `dss up` from a backup."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

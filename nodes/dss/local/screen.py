@@ -3,8 +3,6 @@
 This avoids rich on purpose: `dss up` runs for days and should not keep that library in memory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Exit codes: 0 stopped on request; 1 a node has failed, or the data directory or 
 78 a setting is invalid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -5,8 +5,6 @@ nodes, with the data directory of `dss up`. They reach each other through free l
 are not encrypted, and change with every start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -13,8 +13,6 @@ Each child runs in its own session, so Ctrl-C reaches only the supervisor, which
 shutdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -8,8 +8,6 @@ Ctrl-Z is ignored in the meantime, because make would wait forever for a stopped
 See setpgid(2) and tcsetpgrp(3).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

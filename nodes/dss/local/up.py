@@ -5,8 +5,6 @@ or a detached cluster did not become ready; 78 the node counts do not match the 
 node's configuration is invalid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -7,8 +7,6 @@
 This module can be imported without OpenTelemetry. Calling `instrument` then raises ImportError.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING, Any
 

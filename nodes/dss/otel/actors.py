@@ -3,8 +3,6 @@
 The span includes the middleware's hooks, so retries and pipeline steps continue the trace.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Keys are not recorded, because they often contain secrets, such as Django's session ids.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

@@ -3,8 +3,6 @@
 The polls, lease extensions and acks that consumers and workers make by themselves get no spans.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import closing
 from typing import Any, Final

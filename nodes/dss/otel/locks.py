@@ -1,7 +1,5 @@
 """Spans for locks, sessions and elections. The span of an acquire includes the wait."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Final

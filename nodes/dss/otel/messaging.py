@@ -1,7 +1,5 @@
 """The messaging conventions, and the trace context in message headers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

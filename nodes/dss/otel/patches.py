@@ -4,8 +4,6 @@ The SDK itself contains no tracing code, so it pays nothing while tracing is off
 its methods with wrappers, and `remove` restores the originals.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from functools import wraps

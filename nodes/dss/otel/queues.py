@@ -1,7 +1,5 @@
 """Spans for the methods of `Queue`, and the trace headers of the messages that they send."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final

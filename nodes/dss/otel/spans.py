@@ -9,8 +9,6 @@ The blocking client needs few wrappers of its own, because asyncio runs each of 
 of the calling thread's context.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Spans for sending a worker's tasks, and for each attempt to run one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final

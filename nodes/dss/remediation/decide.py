@@ -20,8 +20,6 @@ Three limits apply:
   when the hour has passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -7,8 +7,6 @@ If information is missing, the diagnosis is `Uncertain`, never `ElectionStuck`.
 Source: Raft thesis §3.4 (split votes), §9.3.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise

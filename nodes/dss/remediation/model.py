@@ -3,8 +3,6 @@
 Fields ending in `_ms` are milliseconds on a monotonic clock.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

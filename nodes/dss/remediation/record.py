@@ -5,8 +5,6 @@ caller adds the action with `Record.begin`, stores the record, and executes the 
 the outcome with `Record.finish`, and stores the record again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Parses the lock nodes' Raft status responses into samples, and keeps the recent samples."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

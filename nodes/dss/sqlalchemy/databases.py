@@ -1,7 +1,5 @@
 """Describes an engine's database to the outbox, and opens the outbox's own connections."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import lru_cache, partial

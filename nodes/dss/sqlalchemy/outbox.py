@@ -1,7 +1,5 @@
 """`Outbox`: sends tasks in the transactions of SQLAlchemy's sessions and connections."""
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from collections.abc import Callable, Coroutine, Iterable

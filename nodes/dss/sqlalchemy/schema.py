@@ -1,7 +1,5 @@
 """The outbox's table, as Alembic and `create_all` see it."""
 
-from __future__ import annotations
-
 from sqlalchemy import BigInteger, Column, Index, Integer, LargeBinary, MetaData, String, Table
 from sqlalchemy.dialects import mysql
 

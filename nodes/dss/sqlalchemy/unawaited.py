@@ -1,7 +1,5 @@
 """Fails the commit after a send that was not awaited. Python only warns, and the task is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary

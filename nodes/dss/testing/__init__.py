@@ -3,8 +3,6 @@
 pytest imports this package in every project that has DSS installed, so its names load on first use.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

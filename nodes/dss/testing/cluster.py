@@ -1,7 +1,5 @@
 """`Cluster`: a real cluster for tests, in a child process on free ports."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -4,8 +4,6 @@ Time is skipped only while no task can run, and only up to the next task that is
 in the order that real time would give them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ Recording starts when this module is imported. A worker in a web application can
 the test calls `run_until_empty`.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import traceback

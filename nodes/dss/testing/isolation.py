@@ -4,8 +4,6 @@ A client that connects later finds the test cluster through DSS_ENDPOINTS. An op
 it as if its own cluster had been reset (see client/transport/installation.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -6,8 +6,6 @@ line. It exits when a node fails, or when the parent process has ended.
 For each line on its standard input, the process empties all queues, and then prints that line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Relays a worker's outboxes in a test, so that their tasks count as the worker's own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.client import Client

@@ -3,8 +3,6 @@
 Until a project uses one of them, the plugin imports no other part of DSS and starts nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Runs a worker in a test until it has no tasks left."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

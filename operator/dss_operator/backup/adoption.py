@@ -5,8 +5,6 @@ Velero also restore objects without owners, with new UIDs and without their stat
 completed Jobs. The last result is therefore copied to an annotation, which such tools do restore.
 """
 
-from __future__ import annotations
-
 import hashlib
 from datetime import datetime
 from typing import Annotated, Final

@@ -5,8 +5,6 @@ may be missing or installed later, and that must not stop the reconciling of clu
 decision is based on the observed state, so the operator may crash at any API call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -4,8 +4,6 @@ The needs are read from the rendered pod, so they include those of a `podTemplat
 never contacts a bucket, so only a backup can reveal a wrong key or a missing bucket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from http import HTTPStatus
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Finished Jobs are eventually deleted, so the status records the last success and the last failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ The backup container decides the result. The Job's conditions are not enough, be
 never exits keeps its pod running, and Kubernetes then neither completes nor retries the Job.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, Literal

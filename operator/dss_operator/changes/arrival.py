@@ -5,8 +5,6 @@ network volume is bound to the target directly. If the member cannot arrive afte
 lets it start on any machine.
 """
 
-from __future__ import annotations
-
 from dss.deploy.kube.move import MOVE_TO, Move
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.machines import SELECTED_NODE, is_provisioned, volume_of

@@ -11,8 +11,6 @@ The steps are the same whether the operator replaces its own CA, the user's issu
 user switches between the two. Each step follows from the stored files and the pods' reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The desired certificates come from the operator's own CA, or from the user's Sec
 moves the pods from the one set to the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The inputs that the steps of a reconcile share, and what they report for status and Events."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import UTC, datetime
 

@@ -7,8 +7,6 @@ member whose PVC was deleted starts with an empty volume, and rejoins the cluste
 replacement (replacement.py). Prometheus gets a new volume too, and loses its history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

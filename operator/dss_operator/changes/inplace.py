@@ -7,8 +7,6 @@ pod up to date. If a pod is evicted before it is patched, it is simply recreated
 template.
 """
 
-from __future__ import annotations
-
 import logging
 from http import HTTPStatus
 from typing import Any, Final

@@ -8,8 +8,6 @@ in the resource's status, and Degraded reports if the spec differs from them. On
 are recorded, the comparison is not repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Scheduler messages are not used, because they are the same for a lost machine, a
 mistyped node selector. If an object cannot be read or interpreted, the machine's state is unknown.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final, Literal, NamedTuple
 

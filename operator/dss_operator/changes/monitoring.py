@@ -1,7 +1,5 @@
 """Decides when the Prometheus of an earlier operator gets the metrics token. No I/O."""
 
-from __future__ import annotations
-
 from dss.deploy.kube.monitoring import TOKEN_VOLUME
 from dss_operator.plan.last_applied import last_applied_of
 from dss_operator.state import RESTARTED_AT, Observed, Resource

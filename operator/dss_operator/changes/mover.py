@@ -12,8 +12,6 @@ The step follows from the recorded `Move` and the live objects, so a new operato
 it. Until the PVC is deleted, a move that fails costs at most a restart of the member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final

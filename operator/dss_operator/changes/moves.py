@@ -16,8 +16,6 @@ Progress:
   next one. If the scheduler was the cause, its target is not tried again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

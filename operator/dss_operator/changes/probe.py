@@ -3,8 +3,6 @@
 Kubernetes gives the proof: it admits the member's pod in a dry run, and runs the probe pod.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

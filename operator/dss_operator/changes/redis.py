@@ -15,8 +15,6 @@ A cache node with the single URL does not wait for the standby, so no such node 
 are two servers. rollout.py restarts the pods within each stage.
 """
 
-from __future__ import annotations
-
 from dss.base.levels import PAIR_LEVEL
 from dss.deploy.kube.names import REDIS_SERVERS, RedisStage, service_host
 from dss.deploy.kube.nodes import uses_pair_url

@@ -5,8 +5,6 @@ recorded afterwards. If the operator crashes in between, it finds the record on 
 repeat the action.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping

@@ -8,8 +8,6 @@ The decision is stateless. The result of each step is visible in the nodes' resp
 operator that restarts at any point can work out the next step. replacer.py executes the steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal
 

@@ -3,8 +3,6 @@
 It makes the same API calls as `dss members replace`, and changes no pod or PVC.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 

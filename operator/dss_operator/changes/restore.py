@@ -5,8 +5,6 @@ does not prove a restore. This module reads the cluster's replicated metadata in
 the restored backup and the time of the restore.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Final
 

@@ -4,8 +4,6 @@ If the operator crashes during a rollout, its successor continues with the pods 
 old revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Final

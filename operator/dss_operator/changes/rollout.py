@@ -11,8 +11,6 @@ work is always the set of pods with an old revision. Redis restarts last, after 
 pair, only the standby restarts, so the roles are switched between the two restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

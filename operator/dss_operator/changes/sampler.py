@@ -1,7 +1,5 @@
 """Samples a cluster's members between reconciles, and has stuck Raft elections remediated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 

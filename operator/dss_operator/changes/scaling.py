@@ -11,8 +11,6 @@ removed from the membership before its pod stops. Scaling has three steps:
    removed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ A deleted or corrupted Secret is then restored with the same values, so the node
 authenticate to each other. Only a rotation replaces the cached values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dss.deploy.kube import render_secrets, secret_names

@@ -3,8 +3,6 @@
 A *stage* is the image and pod count that the lock, queue or cache nodes should have right now.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final

@@ -4,8 +4,6 @@ The rules are in tls_mode.py, certificates.py and ca_rotation.py. A cluster with
 polled, and gets no objects from this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from datetime import UTC, datetime

@@ -16,8 +16,6 @@ The last three apply only to a cluster that has volumes or is restored. A restor
 source is refused. The status is no source, because it can be lost.
 """
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 from typing import Final

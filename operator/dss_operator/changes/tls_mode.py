@@ -5,8 +5,6 @@ mode that is two steps away from that of any pod. rollout.py restarts the pods a
 current mode is read from the pods and their templates, so the operator needs no other record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

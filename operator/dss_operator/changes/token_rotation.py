@@ -4,8 +4,6 @@ The nodes get the new token first, and the Secret gets it once all ready nodes a
 it exists only in memory, so a restarted operator begins again with another token.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Mapping
 

@@ -5,8 +5,6 @@ period, the token's hash stays in the list of accepted tokens that the nodes mou
 writes the time of removal into the name of that list entry, so it needs no other state.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ If the reported version is incompatible, the operator refuses the upgrade. It th
 finished pod until `spec.image` changes, because the pod's termination message shows why.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 import msgspec

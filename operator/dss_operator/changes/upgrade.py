@@ -6,8 +6,6 @@ which pods restart. The new image's version is checked (trial.py) only before th
 because they are upgraded first.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

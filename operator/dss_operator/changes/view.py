@@ -1,7 +1,5 @@
 """What a cluster's task passes to the task that reconciles its DSSQueues and DSSUsers."""
 
-from __future__ import annotations
-
 import msgspec
 
 from dss.base.redaction import repr_without

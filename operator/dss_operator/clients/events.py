@@ -3,8 +3,6 @@
 Events report changes. They are never emitted periodically.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable

@@ -5,8 +5,6 @@ leader election Lease is lost. Crash tests can also make that method exit the pr
 call. Only kopf's two watches use a separate connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

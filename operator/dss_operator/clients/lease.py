@@ -5,8 +5,6 @@ replica may take over: `Kube` checks the remaining time before every write. A wa
 measures the time since the holder's last renewal on its own clock, so clock skew does not matter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

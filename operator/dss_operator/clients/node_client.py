@@ -1,7 +1,5 @@
 """The operator's HTTP client for DSS nodes, which it calls at their pod IP addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -11,8 +11,6 @@ containers are still reported ready, the kubelet is therefore down too. There ar
   network, a member elsewhere must respond, and none may be connected to a member on the machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

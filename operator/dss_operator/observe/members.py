@@ -1,7 +1,5 @@
 """Derives the state of a cluster's members from their pods and their Raft status. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ that went stale during an outage. Concurrent reconciles of clusters in the same 
 calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus

@@ -11,8 +11,6 @@ operator's Lease.
 Leader election among the replicas of a single installation is in lease.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

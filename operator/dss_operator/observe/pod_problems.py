@@ -5,8 +5,6 @@ PriorityClass), a Secret that the kubelet cannot mount, or a missing StorageClas
 only for pods that are currently missing or unready.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Polls the Raft status of a cluster's members. Lock nodes are polled more often than the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ The cache nodes assign the roles and fail over by themselves. The operator only 
 planned switchover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

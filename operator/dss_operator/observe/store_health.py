@@ -1,7 +1,5 @@
 """Describes the problems of the cache's backing store, for the DSSCluster's status. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

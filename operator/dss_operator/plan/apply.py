@@ -14,8 +14,6 @@ mutating admission webhook. The operator accepts it, and does not write the obje
 desired or the live object changes. Only a change to one of `ESSENTIAL_FIELDS` is reported.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterable, Sequence

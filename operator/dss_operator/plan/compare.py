@@ -5,8 +5,6 @@ every declared field must be present and equal. Additions that change behaviour,
 key, a container or a selector label, also count as differences and are marked `extra`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from itertools import takewhile

@@ -5,8 +5,6 @@ Deleting the CRD would delete every cluster. The policy, defined in
 operator runs, so that an administrator can remove it on purpose.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -10,8 +10,6 @@ the record. During an upgrade or scaling, the modules in changes/ move the recor
 the spec step by step.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final, get_args

@@ -5,8 +5,6 @@ DSSCluster is replaced or recreated from its manifest. After an operator upgrade
 the nodes and raise the feature level irreversibly, although the manifest has not changed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss_operator.clients.kube import PVCS

@@ -4,8 +4,6 @@ The plan depends only on the current state: the same inputs always give the same
 is no drift, the plan is empty.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

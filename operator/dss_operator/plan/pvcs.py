@@ -5,8 +5,6 @@ not exist therefore stays pending forever, even after the spec is corrected, so 
 it. A bound PVC is never deleted here: only its labels and its size are changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

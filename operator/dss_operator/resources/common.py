@@ -1,7 +1,5 @@
 """What DSSQueues and DSSUsers share: parsing, the admission of namespaces, and the status."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress

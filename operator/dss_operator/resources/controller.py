@@ -4,8 +4,6 @@ Like the task for DSSBackups, it polls, because the CRDs or their permissions ma
 installed later. A failed list is never taken for an empty one, which would revoke every token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

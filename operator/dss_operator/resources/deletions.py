@@ -8,8 +8,6 @@ set to Retain since the previous list. Its final state therefore comes from the 
 events. If those are unavailable, as after a restart of the operator, the queue is kept.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss_operator.clients.kube import ApiError

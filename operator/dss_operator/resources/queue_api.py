@@ -1,7 +1,5 @@
 """The requests with which the operator reads and changes the queues of one cluster."""
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 from typing import Final

@@ -1,7 +1,5 @@
 """Translates a DSSQueue's settings for the nodes, and describes them for its status. No I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

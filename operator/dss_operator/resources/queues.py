@@ -9,8 +9,6 @@ Only a resource with `reclaim: Delete` has a finalizer, or else leaves a tombsto
 The queues of other deleted resources are found in the nodes' list of queues, and released.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Final

@@ -7,8 +7,6 @@ The namespace's tokens cannot create queues (`TokenSpec.declared_queues_only`). 
 DSSQueue, such as a retained one, still counts against a new or larger declaration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

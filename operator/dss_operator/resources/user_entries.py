@@ -13,8 +13,6 @@ tokens to its successor even if the Secret is gone and the operator has restarte
 keep its format, because the operator of 0.3.0 revokes the tokens whose id it does not recognize.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable
 from typing import Final

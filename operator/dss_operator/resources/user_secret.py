@@ -1,7 +1,5 @@
 """Reads and writes the Secret from which a DSSUser's application takes its environment."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

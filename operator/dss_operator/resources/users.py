@@ -7,8 +7,6 @@ Secret and another name. It inherits the tokens, and replaces them as in a rotat
 recreated under the same name inherits nothing, because that is a way to revoke a leaked token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from http import HTTPStatus

@@ -3,8 +3,6 @@
 Kubernetes reads `envFrom` and `secretKeyRef` only when a container starts.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

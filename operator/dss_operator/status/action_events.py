@@ -1,7 +1,5 @@
 """Builds the Events that report which objects a reconcile created, changed or deleted. No I/O."""
 
-from __future__ import annotations
-
 from dss.deploy.kube import secret_names
 from dss.deploy.kube.tls import authority_name, bundle_name, tls_secret_names
 from dss_operator.changes.context import ReconcileContext

@@ -1,7 +1,5 @@
 """Assembles the status, and evaluates the conditions that have no module of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Evaluates the Degraded condition: the most serious problem is the reason, and all are named."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dss.deploy.kube.names import REDIS_SERVERS

@@ -1,7 +1,5 @@
 """Sets the metrics that mirror a cluster's status."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

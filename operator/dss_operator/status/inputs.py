@@ -1,7 +1,5 @@
 """The inputs of the status, and the helpers that several conditions share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Evaluates the Spread condition: whether each replicated part survives the loss of a machine."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final, NamedTuple
 

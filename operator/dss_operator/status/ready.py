@@ -1,7 +1,5 @@
 """The status of a resource whose only condition is Ready: a backup, a queue or a user. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

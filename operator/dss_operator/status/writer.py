@@ -1,7 +1,5 @@
 """Writes a cluster's status when it has changed, with a rate limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Helpers for tests of the blocking client: interruptions, and its pools of connections."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Checks an installed console without a browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 SOURCES = Path(__file__).parents[3] / "nodes/dss/server/console"

@@ -1,7 +1,5 @@
 """Check that `/openapi.json` declares the status of every response that a test receives."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """HTTP requests that several lock tests send to a real cluster."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.request

@@ -1,7 +1,5 @@
 """Wait for the counters of a queue, as the SDK reports them."""
 
-from __future__ import annotations
-
 from dss.client import Queue
 from helpers.waiting import until
 

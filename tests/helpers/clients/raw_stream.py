@@ -1,7 +1,5 @@
 """A minimal WebSocket client for tests, which sends raw requests and records the responses."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import aiohttp

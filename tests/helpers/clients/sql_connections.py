@@ -1,7 +1,5 @@
 """Opens each kind of SQL connection that applications use, behind one asyncio interface."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sqlite3

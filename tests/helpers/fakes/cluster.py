@@ -1,7 +1,5 @@
 """An in-process cluster for SDK tests: the real lock state machine, and fake queues and cache."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

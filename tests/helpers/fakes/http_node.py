@@ -1,7 +1,5 @@
 """A fake node with scripted HTTP responses, and a runner for the `dss` command."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

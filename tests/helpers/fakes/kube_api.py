@@ -10,8 +10,6 @@ crash of the operator. Set `kill_at` to 2n - 1 for a crash just before the nth A
 for a crash just after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import zlib

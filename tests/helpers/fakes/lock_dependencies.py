@@ -1,7 +1,5 @@
 """Fakes for the lock service's dependencies: consensus and a client stream."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -8,8 +8,6 @@ system's behaviour: sockets, files and `sys.platform` are still this machine's, 
 are not affected.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import runpy

@@ -1,7 +1,5 @@
 """A stand-in for the SDK's `QueueRequests`, which records requests and fails them on demand."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from functools import partialmethod

@@ -1,7 +1,5 @@
 """A fake queue or cache node that returns scripted responses."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial

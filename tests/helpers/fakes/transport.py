@@ -1,7 +1,5 @@
 """An in-memory transport between the nodes of a test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

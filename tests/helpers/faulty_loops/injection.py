@@ -3,8 +3,6 @@
 `python -m helpers.faulty_loops.injection JOURNAL ARGUMENTS…` runs a `dss` command in that way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Finds the background loops in the source of the `dss` package and the operator."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

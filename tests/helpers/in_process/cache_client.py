@@ -1,7 +1,5 @@
 """Run a scenario with SDK clients of two real cache nodes, all in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

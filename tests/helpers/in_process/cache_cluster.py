@@ -1,7 +1,5 @@
 """A cluster of CacheServices in one process, with real peer links and a real backing store."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """HTTP servers for the in-process cache nodes of cache_cluster.py."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Two real cache nodes in this process, each with an open WebSocket stream."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """A lock state machine with a manual clock and shorthand methods for its commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.server.core.locks.commands import (

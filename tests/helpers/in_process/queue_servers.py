@@ -1,7 +1,5 @@
 """The three queue nodes of queue_services.py, each with a real HTTP server."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any

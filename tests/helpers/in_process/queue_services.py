@@ -6,8 +6,6 @@ decoded, as they would be between processes. A node's replicas survive a restart
 gets a new disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -5,8 +5,6 @@ After each step the cluster checks the Raft core's invariants. It also checks th
 most one leader, and that all nodes apply the same entries.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Run a scenario with a `Worker` on three queue nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

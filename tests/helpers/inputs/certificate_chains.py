@@ -3,8 +3,6 @@
 No certificate has a key identifier, so Python's strict checking would reject all of them.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from ipaddress import ip_address
 

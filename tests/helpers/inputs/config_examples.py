@@ -1,7 +1,5 @@
 """Valid node settings, which tests change to provoke one error."""
 
-from __future__ import annotations
-
 import json
 
 

@@ -1,7 +1,5 @@
 """Lines of a `.env` file and the values that Compose gives them."""
 
-from __future__ import annotations
-
 VALUES = [
     ("A=1", "1"),
     ("A = 1 ", "1"),

@@ -1,7 +1,5 @@
 """Reads the images' lock files in docker/requirements."""
 
-from __future__ import annotations
-
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 

@@ -3,8 +3,6 @@
 All their processes work in one folder, which identifies them independently of how DSS finds them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Certificates for tests. With TEST_TLS=1, every test cluster requires TLS, from one shared CA."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import os

@@ -1,7 +1,5 @@
 """Builds AUTH_TOKENS entries for tests, and reads the audit log."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import msgspec

@@ -15,8 +15,6 @@ and `python` on the PATH.
 The first example of a guide assumes nothing else: it must run as a program of its own.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Runs a copy of examples/reports outside the checkout, on a PostgreSQL server of its own."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

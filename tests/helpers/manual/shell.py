@@ -1,7 +1,5 @@
 """Type the manual's commands into a shell, and compare their output with the page's."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Follow the tutorial as a reader does: in an empty directory, with a cluster of its own."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from pathlib import Path

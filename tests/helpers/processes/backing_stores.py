@@ -4,8 +4,6 @@ Each server runs on a free port, in a temporary directory, with durable settings
 `REDIS_SERVER` names the program to start. Without it, redis-server or else valkey-server is used.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Cache node processes that share one backing store, and a client that uses all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import itertools

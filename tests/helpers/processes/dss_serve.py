@@ -1,7 +1,5 @@
 """Runs `dss serve` as a child process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

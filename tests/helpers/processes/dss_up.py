@@ -1,7 +1,5 @@
 """A real cluster for tests: `dss up` as a child process on free ports, and small HTTP helpers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A cluster whose nodes talk to each other through a fault proxy, with methods to inject faults."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterable, Mapping
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Helpers that fill a node's disk, damage its log or payload files, and replace a lock node."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

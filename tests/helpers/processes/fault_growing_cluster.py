@@ -1,7 +1,5 @@
 """A queue cluster for the fault tests whose nodes join, leave and lose their disks."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

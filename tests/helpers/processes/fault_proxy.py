@@ -13,8 +13,6 @@ the link heals. `reset` immediately aborts all connections between two nodes wit
 `refuse` it aborts new connections too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

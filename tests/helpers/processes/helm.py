@@ -1,7 +1,5 @@
 """Run `helm` on charts/dss-operator."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The node launcher as the tests use it: with TEST_TLS=1, its nodes require TLS."""
 
-from __future__ import annotations
-
 from helpers.inputs.tls_files import TLS_EVERYWHERE, shared_settings
 from helpers.processes.dss_up import environment
 from tools.cluster import nodes

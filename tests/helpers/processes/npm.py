@@ -1,7 +1,5 @@
 """Installs packages from the npm registry into a test's directory."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

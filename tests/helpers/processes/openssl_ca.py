@@ -1,7 +1,5 @@
 """A private CA from the openssl command, for certificates that DSS did not issue."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A Redis server that a test can signal, wipe and restart on the same port."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

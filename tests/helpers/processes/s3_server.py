@@ -1,7 +1,5 @@
 """A real S3 server for tests: SeaweedFS on 127.0.0.1, with signature checks and no telemetry."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Real PostgreSQL and MariaDB servers for tests, each on a Unix socket in a temporary folder."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """Fixtures that install the current CRDs and create a namespace for the tests in this folder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Specs that the CRD must reject, each with a fragment of the API server's error message."""
 
-from __future__ import annotations
-
 from typing import Any
 
 PARTS = ("lock", "queue", "cache", "redis", "monitoring.prometheus", "monitoring.grafana")

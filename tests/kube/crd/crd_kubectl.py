@@ -1,7 +1,5 @@
 """Helpers for the CRD tests: kubectl calls, a temporary namespace and DSSCluster manifests."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

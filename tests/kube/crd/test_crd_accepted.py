@@ -1,7 +1,5 @@
 """The API server accepts defaults, samples and all rendered objects, with restricted pods."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from typing import Any

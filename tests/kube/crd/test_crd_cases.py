@@ -3,8 +3,6 @@
 This test does not need Kubernetes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

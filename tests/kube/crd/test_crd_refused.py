@@ -1,7 +1,5 @@
 """The API server rejects invalid resources with a message that states what it expected."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Fixtures for the end-to-end tests, which share one operator and one demo cluster."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Helpers that create DSSBackups and run `kubectl dss`."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

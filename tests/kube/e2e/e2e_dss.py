@@ -1,7 +1,5 @@
 """Helpers for a DSSCluster under test: its manifest, objects, HTTP API and test data."""
 
-from __future__ import annotations
-
 import base64
 import secrets
 import threading

@@ -10,8 +10,6 @@ A test that requires an unset variable is skipped with a prominent notice. Witho
 other tests use port-forwards.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Manage a Helm release of charts/dss-operator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

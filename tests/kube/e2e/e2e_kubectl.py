@@ -3,8 +3,6 @@
 The helpers for a DSSCluster are in e2e_dss.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Extract the operator-managed fields of Kubernetes objects, so that tests can detect drift."""
 
-from __future__ import annotations
-
 from e2e_kubectl import Object
 
 KINDS = (

@@ -1,7 +1,5 @@
 """Install, control and inspect the operator under test."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

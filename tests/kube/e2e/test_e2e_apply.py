@@ -1,7 +1,5 @@
 """Applying a DSSCluster creates all of its objects, and its services work."""
 
-from __future__ import annotations
-
 import json
 import ssl
 

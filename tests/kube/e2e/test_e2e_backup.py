@@ -1,7 +1,5 @@
 """DSSBackup, `spec.restoreFrom` and `kubectl dss`, on the demo cluster."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """DSSBackups beside a sidecar that never exits, and after their objects lost their owner."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

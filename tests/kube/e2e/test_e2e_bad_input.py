@@ -1,7 +1,5 @@
 """Invalid specs and conflicting edits leave the cluster running, and the status reports them."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """`kubectl dss ui`, on the demo cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Deleting a DSSCluster removes its objects. `spec.reclaim` decides whether volumes are kept."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 These tests run first, because the others install the operator from its manifests.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Client traffic through the ingress controller: paths, long polls, streams and load."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import urllib.error

@@ -1,7 +1,5 @@
 """`kubectl apply -k manifests` installs the CRD, the RBAC rules and the operator's Deployment."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

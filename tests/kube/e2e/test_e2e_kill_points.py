@@ -7,8 +7,6 @@ cluster that was not interrupted. `make e2e-kube` runs a fixed sample of the poi
 e2e-kube-full` runs all.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The load that many DSSClusters put on the API server and the operator."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

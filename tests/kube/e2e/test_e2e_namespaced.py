@@ -1,7 +1,5 @@
 """The namespaced installation manages one namespace and has no permissions outside it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """When a Kubernetes node is drained or lost, quorum and data survive and the cluster heals."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

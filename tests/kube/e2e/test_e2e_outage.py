@@ -1,7 +1,5 @@
 """While the API server and etcd are down, clusters keep serving. The operator then recovers."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster runs under a managed platform's admission rules, and with its own pod settings."""
 
-from __future__ import annotations
-
 import base64
 import subprocess
 from pathlib import Path

@@ -3,8 +3,6 @@
 The pods of this cluster cannot be scheduled, so it uses no resources.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

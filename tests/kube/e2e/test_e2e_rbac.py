@@ -3,8 +3,6 @@
 These tests run late, because they examine the API calls that the earlier tests have caused.
 """
 
-from __future__ import annotations
-
 import time
 
 import pytest

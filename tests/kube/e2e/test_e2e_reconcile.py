@@ -1,7 +1,5 @@
 """The operator repairs drift, and makes no API writes when there is none."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

@@ -11,8 +11,6 @@ at a time, because together they would starve a machine with two cores:
 * `unreachable` has a member that cannot be reached.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

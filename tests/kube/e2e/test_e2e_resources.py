@@ -1,7 +1,5 @@
 """DSSQueues and DSSUsers, on the cluster of examples/kubernetes. The last test deletes it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """A rollout restarts one member at a time, and a spec whose pods never ran can be corrected."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator

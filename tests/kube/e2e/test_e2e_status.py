@@ -1,7 +1,5 @@
 """The status of a healthy cluster, as `kubectl get`, `describe` and `wait` show it."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands of the Kubernetes tutorial succeed, and print what the page shows."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

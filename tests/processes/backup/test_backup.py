@@ -1,7 +1,5 @@
 """Backs up real nodes with `dss backup`, and restores the backup into new clusters."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The cache values in a backup of real nodes, and their return after a restore."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Backups of real nodes, while consumers move work from one queue to another."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

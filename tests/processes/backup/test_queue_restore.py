@@ -1,7 +1,5 @@
 """`dss queue restore` against real nodes."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

@@ -7,8 +7,6 @@ stored under each key. Every read must return that number or a higher one. The p
 code 1 at the first stale value. It counts its near cache hits in the slot after the last key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import sys

@@ -1,7 +1,5 @@
 """The cache on real nodes: the MESI states of a line as both nodes see it."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

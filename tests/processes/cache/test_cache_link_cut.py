@@ -1,7 +1,5 @@
 """Every cache method works while the only two cache nodes cannot reach each other."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

@@ -4,8 +4,6 @@ Other nodes serve their keys, and no read is older than an acknowledged write. T
 longest time without a response.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Inspecting a cached value on real nodes leaves the cache as it was."""
 
-from __future__ import annotations
-
 import pytest
 
 from helpers.processes.dss_up import Cluster, request

@@ -1,7 +1,5 @@
 """`incr` and `add` while cache nodes are killed, and on nodes of the released version."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

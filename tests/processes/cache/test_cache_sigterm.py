@@ -1,7 +1,5 @@
 """A cache node's graceful shutdown (SIGTERM) fails no request, because its keys fail over."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

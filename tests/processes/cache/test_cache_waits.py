@@ -1,7 +1,5 @@
 """Waiting for cache keys while nodes fail, and on nodes of the released version."""
 
-from __future__ import annotations
-
 import signal
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """The clients send frequent cache writes straight to each key's home node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

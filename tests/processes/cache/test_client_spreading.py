@@ -1,7 +1,5 @@
 """Clients spread over the cache nodes and a queue's leaders, and move without disturbing calls."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

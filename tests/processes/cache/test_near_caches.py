@@ -1,7 +1,5 @@
 """Near caches with real nodes: one process reads from its near cache while another one writes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

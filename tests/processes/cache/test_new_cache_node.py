@@ -1,7 +1,5 @@
 """Cache nodes are added and removed at runtime by editing the file named by CACHE_PEERS_FILE."""
 
-from __future__ import annotations
-
 import json
 import signal
 import threading

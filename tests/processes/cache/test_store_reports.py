@@ -1,7 +1,5 @@
 """What an administrator sees, and can do, when the cache's backing store fails."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A real Prometheus server for tests."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import contextmanager, suppress
 from urllib.parse import urlencode

@@ -5,8 +5,6 @@ server. One has the scrape labels of Compose and of a cluster's own Prometheus o
 other has the labels of the Helm chart's ServiceMonitors, and also sees a second cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """`dss doctor` against real processes: healthy clusters, degraded clusters and real split votes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

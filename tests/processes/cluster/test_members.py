@@ -1,7 +1,5 @@
 """Membership changes of real lock nodes: replacing a lost disk, removal, and refused changes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

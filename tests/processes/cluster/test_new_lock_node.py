@@ -1,7 +1,5 @@
 """A lock node that is in no other node's peer list joins the cluster without any restart."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

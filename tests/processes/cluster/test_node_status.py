@@ -1,7 +1,5 @@
 """`GET /v1/node` and `GET /v1/raft/events` on real nodes."""
 
-from __future__ import annotations
-
 import json
 from unittest import mock
 

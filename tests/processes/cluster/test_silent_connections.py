@@ -1,7 +1,5 @@
 """A node keeps serving when it has more idle connections than its file descriptor limit allows."""
 
-from __future__ import annotations
-
 import json
 import resource
 import socket

@@ -1,7 +1,5 @@
 """TEST_MODE with real processes: three lock nodes split every vote until one skips an election."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable, Iterator

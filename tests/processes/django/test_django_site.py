@@ -1,7 +1,5 @@
 """A Django site under gunicorn, with the documented settings, while a cache node is killed."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`dss.django` passes Django's own cache and session tests, taken from its source distribution."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

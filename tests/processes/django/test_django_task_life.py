@@ -1,7 +1,5 @@
 """The result of a Django task shows how the task has ended, or that it waits again."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

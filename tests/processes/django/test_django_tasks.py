@@ -1,7 +1,5 @@
 """A Django project with `dss.django_tasks`: on Django 6, or with an older one on the backport."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ Each key has one writer, and one reader per node. A client never switches nodes,
 node keeps receiving reads for its cached copies while clients of other nodes write.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

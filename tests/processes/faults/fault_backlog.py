@@ -1,7 +1,5 @@
 """Fills an ordered queue with numbered messages, and checks every message while draining it."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """HTTP and WebSocket lock clients that keep their connections open and never retry a request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -4,8 +4,6 @@ It uses the simulator's specification of a lock. The clients never acquire a loc
 hold, so a second grant to the same holder is a violation.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

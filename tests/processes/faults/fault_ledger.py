@@ -5,8 +5,6 @@ response was lost is therefore missing. The checks detect such a delivery from t
 message's delivery counts, and allow for it.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import threading

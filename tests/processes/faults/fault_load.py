@@ -10,8 +10,6 @@ Clients use every lock mode and send each request to a random node. As the API s
 An operation with an unknown outcome is recorded with an infinite end time.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

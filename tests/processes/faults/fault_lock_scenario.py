@@ -1,7 +1,5 @@
 """Runs lock clients under faults, measures each outage, and checks for linearizability."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import signal

@@ -1,7 +1,5 @@
 """Measures each lock node's availability during faults, and checks that granted locks survive."""
 
-from __future__ import annotations
-
 import threading
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Runs a producer and two worker processes on an ordered queue, and checks every delivery."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A rolling restart of queue nodes under load, for the fault tests."""
 
-from __future__ import annotations
-
 from helpers.processes.fault_cluster import FaultCluster
 
 

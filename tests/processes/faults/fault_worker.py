@@ -7,8 +7,6 @@ the file FIXED exists. Each event is appended to JOURNAL as one JSON line, unbuf
 survives a kill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The ledger of the queue fault tests detects each kind of violation."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

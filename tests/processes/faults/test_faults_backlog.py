@@ -5,8 +5,6 @@ BACKLOG_MIB sets the size of the backlog. The default and minimum is 100. With
 That run needs 8 GiB of disk space, and prints the time and the peak memory of each test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

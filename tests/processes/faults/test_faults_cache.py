@@ -4,8 +4,6 @@ No read may be stale (see cache_load.py), and the directory audit must find noth
 the longest time without a response.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

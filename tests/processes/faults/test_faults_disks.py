@@ -1,7 +1,5 @@
 """Disk faults: the affected lock node gives way, exits or refuses to start. The others continue."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

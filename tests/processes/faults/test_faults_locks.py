@@ -3,8 +3,6 @@
 More faults: test_faults_partitions, test_faults_processes, test_faults_disks.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

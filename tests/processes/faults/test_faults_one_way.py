@@ -1,7 +1,5 @@
 """A follower that can receive from the leader but not send to it fails its clients' writes fast."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Lock nodes under network faults: full and one-way partitions, slow links and split clusters."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

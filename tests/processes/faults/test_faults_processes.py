@@ -1,7 +1,5 @@
 """Lock nodes that are killed or paused: a minority, a majority, all at once, and one at a time."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

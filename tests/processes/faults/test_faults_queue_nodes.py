@@ -1,7 +1,5 @@
 """Queue nodes join, leave and lose their disks while workers and consumers are running."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

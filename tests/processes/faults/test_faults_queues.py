@@ -3,8 +3,6 @@
 fault_ledger.py defines the invariants that are checked.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The SDK leaves a node that is cut off from a leader, even if that node is not isolated."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Results and schedules of `Worker` while a queue node and the cache nodes are killed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import AsyncExitStack

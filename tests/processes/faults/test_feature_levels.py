@@ -1,7 +1,5 @@
 """A rolling upgrade of three lock nodes under load, and a node pinned below the cluster's level."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

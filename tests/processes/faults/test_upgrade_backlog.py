@@ -1,7 +1,5 @@
 """A rolling upgrade from the last release with a backlog, including a rollback before level 4."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Receipts on real nodes, across an upgrade from the last release, and with that release's SDK."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`Worker.lifespan` in FastAPI, under real servers and under the usual test clients."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Clients that are generated from `/openapi.json` can make the calls of the HTTP guide."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A test cluster replaces the default cluster, also for the clients that are already connected."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`run_until_empty`: schedules, skipped delays, the task's own exception, and other threads."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

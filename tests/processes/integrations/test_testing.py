@@ -1,7 +1,5 @@
 """`dss.testing`: the test cluster, the worker helper, and the pytest plugin in users' projects."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """`dss.otel` on a real cluster, with the OpenTelemetry SDK's in-memory exporter."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

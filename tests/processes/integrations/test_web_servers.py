@@ -1,7 +1,5 @@
 """The blocking client in the web servers that change how threads and forks work."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -5,8 +5,6 @@ and the real pip. `setuptools` is a stub too, with just enough of a build backen
 project.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """`dss up --detach` and `dss down`, with real nodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

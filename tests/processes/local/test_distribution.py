@@ -3,8 +3,6 @@
 pip downloads the dependencies, so these tests need the package index.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

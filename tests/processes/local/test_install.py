@@ -5,8 +5,6 @@ interruption is triggered by a file appearing on disk, not by a timer, so it hit
 a slow machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

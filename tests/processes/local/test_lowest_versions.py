@@ -1,7 +1,5 @@
 """DSS works with the lowest version of each dependency that pyproject.toml allows."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

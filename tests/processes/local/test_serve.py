@@ -1,7 +1,5 @@
 """`dss serve`: all roles in one process, on one port."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

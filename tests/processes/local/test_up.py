@@ -1,7 +1,5 @@
 """`dss up` with real nodes: startup output, errors, clean shutdown, and persistence."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Lock holders' processes, campaigns and force-release by token, on new and on released nodes."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

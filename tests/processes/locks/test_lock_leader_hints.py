@@ -1,7 +1,5 @@
 """A lock client follows the Raft leader to another node, and no lock or request notices."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """However `dss lock run` is stopped, no process of its command is left when the lock is free."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -1,7 +1,5 @@
 """Lock event subscriptions on real nodes, across a leader crash and when switching nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, Callable

@@ -1,7 +1,5 @@
 """Locks on real nodes: request forwarding, the stream protocol, and a leader crash under load."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Locks across real nodes: exactly-once requests despite a leader crash, events, and deadlocks."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

@@ -4,8 +4,6 @@ They cover many locks, long waits, a module-level lock, and locks that a web fra
 one thread and releases in another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The SDK against real nodes: a killed leader, a broken lock, and lost responses."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

@@ -4,8 +4,6 @@ Waiters on other nodes are unaffected. Waiters on the stopping node get 503 `sto
 another node, and keep their positions in the wait queue.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

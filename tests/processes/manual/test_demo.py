@@ -1,7 +1,5 @@
 """`dss demo` against a real cluster."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Run the applications in examples/ as real processes against the shared cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The Locust scenarios against the real cluster: 3,000 requests of 20 users, no failure."""
 
-from __future__ import annotations
-
 import csv
 import signal
 import subprocess

@@ -5,8 +5,6 @@ All pages use the shared test cluster. tests/helpers/manual/examples.py explains
 example declares that it cannot run here.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import importlib.util

@@ -1,7 +1,5 @@
 """docs/reference/metrics.md describes exactly the metrics that running nodes expose."""
 
-from __future__ import annotations
-
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 

@@ -5,8 +5,6 @@ file. The page's directories move below a temporary directory, and each of its a
 free port of 127.0.0.1.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The tutorial works as written. test_distribution.py also runs its installation step."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One server of each database for a module, and an empty database on it for each test."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import cache
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Databases for the outbox's tests, and one interface to the three APIs that send."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import asynccontextmanager

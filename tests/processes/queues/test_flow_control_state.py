@@ -1,7 +1,5 @@
 """Slots, tokens and unique ids survive on real nodes, wherever their partition goes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

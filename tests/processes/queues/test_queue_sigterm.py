@@ -1,7 +1,5 @@
 """A queue node's graceful shutdown (SIGTERM) leaves no message leased to nobody."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """Queues on real nodes: lease and ack, and a queue node killed while messages are in flight."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

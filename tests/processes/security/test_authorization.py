@@ -4,8 +4,6 @@ The operations come from the nodes: the routes from `/openapi.json`, and a strea
 its error for an unknown one. An operation that is missing from the tables here fails the test.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import product

@@ -1,7 +1,5 @@
 """Bearer token authentication on real nodes, through the SDK, the command line and plain HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

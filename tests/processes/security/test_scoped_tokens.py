@@ -1,7 +1,5 @@
 """Scoped tokens on real nodes: the SDK, indirect access, revocation and the audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """No text of a client, worker or producer reaches the terminal unescaped, from any command."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """TLS on real nodes: `dss up --tls`, turning it on and off, rotation, and a reconnect storm."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

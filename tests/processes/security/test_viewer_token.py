@@ -1,7 +1,5 @@
 """A viewer token reads every route of real nodes, changes nothing and sees no whole session id."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs a worker's program in a project directory, and observes it through files and its log."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`Worker.send_many` of the blocking client, while queue nodes crash."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """With `requeue_on_shutdown`, a task that a shutdown cuts off keeps its only attempt."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

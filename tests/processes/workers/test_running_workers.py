@@ -1,7 +1,5 @@
 """What is added to a running worker takes effect or is refused, and dead letters stay dead."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

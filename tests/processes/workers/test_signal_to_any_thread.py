@@ -4,8 +4,6 @@ The kernel may choose any thread, as it does when `kill %1` resumes a stopped jo
 handler only in the main thread, and does not wake that thread for it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

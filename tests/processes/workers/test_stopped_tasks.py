@@ -1,7 +1,5 @@
 """However a task is stopped, its processes get SIGTERM, and end before its message is settled."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The `dss queue` commands that need the cache too, and tasks on nodes of an older release."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """A task has one state that can be read by its id, and its caller learns how it ended."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

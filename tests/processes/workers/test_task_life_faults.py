@@ -1,7 +1,5 @@
 """Results and cancellations with child processes, failovers, scoped tokens and release 0.3.0."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`dss worker` with both kinds of worker: time limits, recycling, hooks and released programs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The health endpoint of real workers: what fails a probe, and what must not."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

@@ -1,7 +1,5 @@
 """A blocking worker with `processes`, run as a separate program."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`dss worker --reload` with real workers, edits and signals."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

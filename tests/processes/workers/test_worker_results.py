@@ -1,7 +1,5 @@
 """Task results and periodic tasks, which need both the queue nodes and the cache."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Graceful shutdown of a worker process. See test_faults_queues.py for workers under faults."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

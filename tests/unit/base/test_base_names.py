@@ -1,7 +1,5 @@
 """The SDK, the HTTP routes and the lock state machine all reject the same invalid names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

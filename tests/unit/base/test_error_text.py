@@ -1,7 +1,5 @@
 """The phrases that clients match: released nodes sent them, and today's nodes still do."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.base import error_text

@@ -1,7 +1,5 @@
 """Errors are ordinary exceptions: they can be copied, and pickled to another process."""
 
-from __future__ import annotations
-
 import copy
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """TaskSet: the lifetime of background tasks, and where their exceptions go."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dss.base.tasks import TaskSet

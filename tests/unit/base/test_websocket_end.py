@@ -1,7 +1,5 @@
 """base/websocket.py: one WebSocket endpoint (RFC 6455) on a transport that records its writes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """When a Celery worker's inbox sends its acknowledgements, and how it decodes a message."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from itertools import product

@@ -1,7 +1,5 @@
 """The `dss` command against a fake node: request paths and bodies, exit codes, and output."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

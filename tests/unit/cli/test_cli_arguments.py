@@ -1,7 +1,5 @@
 """Arguments of the `dss` command: words after `--`, sizes, and long waits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

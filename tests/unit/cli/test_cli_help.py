@@ -1,7 +1,5 @@
 """The help of `dss` and `kubectl dss`, and the aliases for earlier command names."""
 
-from __future__ import annotations
-
 import argparse
 import pkgutil
 import re

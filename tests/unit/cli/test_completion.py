@@ -1,7 +1,5 @@
 """`dss completion`, in real shells."""
 
-from __future__ import annotations
-
 import os
 import select
 import shlex

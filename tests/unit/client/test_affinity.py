@@ -1,7 +1,5 @@
 """A client that is used from another event loop, used after a fork, or never closed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

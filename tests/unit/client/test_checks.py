@@ -1,7 +1,5 @@
 """Invalid arguments are refused before anything is sent, with an error that names them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The SDK against a real HTTP server: a lock, sessions, queues and cache."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """JSON encoding of message bodies and cached values."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from datetime import date

@@ -1,7 +1,5 @@
 """Both clients work without the names that macOS and Windows lack."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The public API is documented with runnable examples, and both clients have the same members."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

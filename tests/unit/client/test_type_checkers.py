@@ -1,7 +1,5 @@
 """mypy and pyright accept a correct program that uses the SDK, and find planted mistakes."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -1,7 +1,5 @@
 """The `schedule` of a DSSBackup."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.base.errors import ConfigProblem

@@ -1,7 +1,5 @@
 """The CRD's schema, and parsing a resource into the model, without an API server."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The containers' health check against a real socket."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The model: defaults, validation, names and ports; the local rendering."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """`dss config check --env-file`: the Compose `.env` file, overlaid with the shell's variables."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of `dss.django` that add to Django's own suite, which test_django_suite.py runs."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import subprocess

@@ -3,8 +3,6 @@
 A failure prints the table to paste into the page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

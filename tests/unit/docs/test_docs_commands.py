@@ -4,8 +4,6 @@ Every program must be a known tool, every `dss` option must exist, and so must t
 targets that a command names. tests/processes/manual/test_manual.py runs the commands.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

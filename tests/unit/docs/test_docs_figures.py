@@ -1,7 +1,5 @@
 """The README's headline figures are those of the performance page."""
 
-from __future__ import annotations
-
 import re
 
 from helpers.manual.examples import ROOT

@@ -1,7 +1,5 @@
 """Check that links in the manual and in comments lead to existing pages, headings and files."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from functools import cache

@@ -1,7 +1,5 @@
 """The manual describes the current release. Only a few pages name releases or feature levels."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

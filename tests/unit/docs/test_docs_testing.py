@@ -1,7 +1,5 @@
 """docs/internals/testing.md names every test target and every variable of the Kubernetes tests."""
 
-from __future__ import annotations
-
 import re
 
 from helpers.manual.examples import ROOT

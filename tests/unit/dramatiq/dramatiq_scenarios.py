@@ -1,7 +1,5 @@
 """Run a scenario with a `DssBroker` on three queue nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Dramatiq's actors and workers on three real queue nodes, through `DssBroker`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,7 +1,5 @@
 """A Dramatiq message is never lost or stuck: refused sends, full queues, crashes and redrives."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

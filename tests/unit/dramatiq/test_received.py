@@ -1,7 +1,5 @@
 """The message proxy that `DssBroker` passes to Dramatiq's middleware."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

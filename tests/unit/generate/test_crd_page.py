@@ -1,7 +1,5 @@
 """docs/reference/dsscluster.md lists every field and the effect of changing it."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """The generated files are up to date, valid and consistent with each other."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

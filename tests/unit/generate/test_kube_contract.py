@@ -3,8 +3,6 @@
 The tests compare images, ports, environments and probes, and list each intended difference.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

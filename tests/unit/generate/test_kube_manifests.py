@@ -1,7 +1,5 @@
 """The manifests are complete, least-privilege, restricted and free of test modes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The generated Python, command line and metrics references are complete."""
 
-from __future__ import annotations
-
 import importlib
 import re
 

@@ -1,7 +1,5 @@
 """The guards reject the writes of a paused holder that has lost its lock."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import weakref

@@ -1,7 +1,5 @@
 """The Redis guard against a real Redis: a paused old holder is refused. Skipped without one."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """SqlGuard on real databases, with each kind of connection: transactions, and many at once."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

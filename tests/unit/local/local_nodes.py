@@ -1,7 +1,5 @@
 """Tiny Python programs that replace real nodes in the tests of `dss up`'s process supervisor."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

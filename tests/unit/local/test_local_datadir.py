@@ -1,7 +1,5 @@
 """The data directory of `dss up`: saved node counts, the secret, locking and permissions."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The project's entry points: requirements.txt, the Makefile and the Locust scenarios."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

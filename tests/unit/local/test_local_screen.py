@@ -1,7 +1,5 @@
 """What `dss up` prints, on a terminal and into a file."""
 
-from __future__ import annotations
-
 import io
 
 from dss.local.readiness import NodeView, leader_line, partitions_led

@@ -1,7 +1,5 @@
 """The supervisor, with real processes that run tiny programs instead of DSS nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

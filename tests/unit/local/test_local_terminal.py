@@ -1,7 +1,5 @@
 """Ctrl-C on a real terminal while `make` runs a program that shuts down gracefully."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -1,7 +1,5 @@
 """The environment and command line that `dss up` passes to its nodes."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`make mutants` draws reproducible samples, and counts only kills that it can reproduce."""
 
-from __future__ import annotations
-
 import ast
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """The Helm chart charts/dss-operator renders the same objects as `kubectl apply -k manifests`."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

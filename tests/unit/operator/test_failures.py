@@ -1,7 +1,5 @@
 """The operator converges after any API call fails, and after a crash at any call."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ These tests use kmock's server in front of the fake API, the real Kubernetes cli
 and an aiohttp server as a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

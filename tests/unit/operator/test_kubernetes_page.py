@@ -1,7 +1,5 @@
 """The manual documents every condition reason, Event reason and setting of the operator."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

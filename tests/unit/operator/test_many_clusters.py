@@ -1,7 +1,5 @@
 """Many clusters in one process: shared LISTs, API call counts, scheduling and task lifetime."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

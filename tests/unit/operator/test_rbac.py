@@ -1,7 +1,5 @@
 """The operator's RBAC permissions are minimal: they suffice, and each of them is used."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Reconciling one cluster against the fake API: creation, no-ops, drift, pruning and deletion."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The operator's settings: defaults, invalid values and exit codes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

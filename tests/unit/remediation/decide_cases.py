@@ -1,7 +1,5 @@
 """Test cases for `decide`, which chooses the next action against a stuck Raft election."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

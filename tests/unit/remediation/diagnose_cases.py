@@ -1,7 +1,5 @@
 """Test cases for `diagnose`, which detects stuck elections from the members' Raft status."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scenes import (

@@ -3,8 +3,6 @@
 A "scene" is a list of samples. Each sample is one member's Raft status at one moment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

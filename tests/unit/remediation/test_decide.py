@@ -1,7 +1,5 @@
 """Choosing an action: the escalation steps, and each guard that can block an action."""
 
-from __future__ import annotations
-
 import pytest
 from decide_cases import CASES, DRY, NOW, POLICY, closed, ladder
 from scenes import row, stuck

@@ -1,7 +1,5 @@
 """Diagnosing scenes. For every guard, there is a scene in which it alone prevents an action."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -4,8 +4,6 @@ Each test edits the source text of a rule, and runs the case tables against the 
 the text is no longer found, the test fails: update the mutation along with the rule.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import ModuleType
 from typing import Any

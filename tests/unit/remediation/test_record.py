@@ -1,7 +1,5 @@
 """The remediation record: counters, history rows, trimming, and the JSON round trip."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

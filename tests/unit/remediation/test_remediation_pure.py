@@ -1,7 +1,5 @@
 """The remediation package does no I/O, and imports neither aiohttp nor any node code."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

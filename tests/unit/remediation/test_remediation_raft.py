@@ -3,8 +3,6 @@
 The chosen action must end the split vote, and must never lose a committed entry.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -5,8 +5,6 @@ rolled out. The operator samples it every 5 s, crashes at random, and restarts f
 record. Each action is checked against the model's true state, not against the samples.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """How `dss doctor --fix` requests a backoff, and which processes it refuses to restart."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Parsing status responses into samples, and the bounded sample window."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ With a schema, the API server rejects invalid fields that it would otherwise sil
 pods. The schema has no defaults, because omitted fields must stay omitted.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 Schema = dict[str, Any]

@@ -1,7 +1,5 @@
 """The CustomResourceDefinition of DSSBackup."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.deploy.backup_crd import KIND, VOLUME_RETAINED

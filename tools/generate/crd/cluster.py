@@ -1,7 +1,5 @@
 """The CustomResourceDefinition of DSSCluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.deploy.crd import GROUP, KIND, VERSION, default_spec

@@ -1,7 +1,5 @@
 """The CustomResourceDefinitions of DSSQueue and DSSUser."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -4,8 +4,6 @@ The API server enforces these rules. Each message states what was expected and w
 instead.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tools.generate.crd.schema import Rules, Schema

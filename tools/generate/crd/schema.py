@@ -5,8 +5,6 @@ pattern comes with a custom error `message`, the pattern becomes a CEL rule, bec
 would otherwise show users the raw regex.
 """
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The schema of a DSSCluster's `status`, and the columns of `kubectl get dss`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tools.generate.crd.schema import Schema

@@ -4,8 +4,6 @@ A task is first reserved, so that no old worker can receive it. It is then sent 
 reservation's tag as its deduplication id, and only then is the reservation removed.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

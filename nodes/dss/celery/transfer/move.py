@@ -1,7 +1,5 @@
 """Checks both brokers, and runs the move in the direction that they call for."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What a move reports about a message. Programs compare these texts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """How kombu stores queues, bindings and messages in Redis."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Decides which messages are the application's tasks and can move, whichever broker holds them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

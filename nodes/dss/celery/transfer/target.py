@@ -1,7 +1,5 @@
 """Connects to the new broker, and refuses options with which its workers would miss the tasks."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -4,8 +4,6 @@ A task is first recorded in Redis, where no worker sees it. It is then withdrawn
 fails if a worker has received it meanwhile, and only then does it enter its list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

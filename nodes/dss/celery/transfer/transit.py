@@ -4,8 +4,6 @@ A record belongs to the process that wrote it last. Two moves that run at once t
 deliver a task, and neither can discard a record that the other needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 from uuid import uuid4

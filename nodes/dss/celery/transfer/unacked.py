@@ -7,8 +7,6 @@ A move also keeps its task in transit there, as a reservation. If the move is in
 completed, an old worker requeues that task after the visibility timeout.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the Celery workers of a broker by remote control."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any, Final

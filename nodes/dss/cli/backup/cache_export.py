@@ -1,7 +1,5 @@
 """Downloads control state, results and other chosen keys from the cache nodes, for `dss backup`."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

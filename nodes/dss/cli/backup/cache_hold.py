@@ -1,7 +1,5 @@
 """A backup's hold on the cache (server/services/cache/backup_holds.py), and the order of reads."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The `dss backup` and `dss restore` commands."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

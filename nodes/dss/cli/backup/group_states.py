@@ -1,7 +1,5 @@
 """Downloads each Raft group's state and payloads from its leader, for `dss backup`."""
 
-from __future__ import annotations
-
 import secrets
 import time
 

@@ -1,7 +1,5 @@
 """Finds the cache values that hold the bodies of a saved queue's large Celery messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Finds the leader of each Raft group, for `dss backup`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The `dss backups` command, and the list that a restore shows if it is given a folder."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

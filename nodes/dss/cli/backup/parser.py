@@ -1,7 +1,5 @@
 """The argument parsers of `dss backup`, `dss backups` and `dss restore`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Sets, renews and removes a backup's marks on the partitions (server/core/queues/marks.py)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The `dss queue restore` command, which reads a queue twice: to verify it, and then to send it."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

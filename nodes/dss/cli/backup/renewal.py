@@ -1,7 +1,5 @@
 """Renews a backup's claims on the cluster, which expire if the backup is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

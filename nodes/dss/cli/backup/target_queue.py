@@ -1,7 +1,5 @@
 """The requests of `dss queue restore`. They are idempotent, and are retried during a failover."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

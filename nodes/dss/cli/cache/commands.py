@@ -1,7 +1,5 @@
 """The `dss cache` commands."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import sys

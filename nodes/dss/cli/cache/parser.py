@@ -1,7 +1,5 @@
 """The argument parsers of the `dss cache` commands."""
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Derives from the nodes' reports which nodes and links have failed, and what is unavailable."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reports cache failover for `dss status`: which node serves each cache node's keys."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The `dss certs` commands, which manage a private CA and the nodes' certificates."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

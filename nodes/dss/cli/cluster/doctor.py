@@ -7,8 +7,6 @@ Exit codes: 0 healthy; 1 an election is stuck, a lock node is down, or any node 
 69 no lock node responds; 75 there is no leader yet, or the cause is unknown.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

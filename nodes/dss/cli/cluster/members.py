@@ -3,8 +3,6 @@
 This module changes the lock nodes' Raft groups. Changes to queue nodes are in `rebalance.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Asks every node for its own state, for `dss status` and `dss doctor`."""
 
-from __future__ import annotations
-
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -3,8 +3,6 @@
 Scripts wait for `dss status` to succeed during maintenance, which none of these should hold up.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The argument parsers of the commands that run, configure, inspect and repair a cluster."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands `up`, `serve`, `down`, `node` and `config check`, which run or configure nodes."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """`dss members` for queue nodes: prints the rebalancing plan and waits until it is complete."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import time

@@ -8,8 +8,6 @@ the process that listens on that port and has the node's NODE_ID (`dss up`, `dss
 Compose container that publishes the port.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

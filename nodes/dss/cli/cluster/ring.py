@@ -4,8 +4,6 @@ If standard output is a pipe, it gets a table of partition counts per node, whic
 The map then goes to standard error. With --json, only the counts are printed.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The `dss status` and `dss partitions` commands."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

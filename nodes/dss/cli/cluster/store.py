@@ -1,7 +1,5 @@
 """The `dss store` commands: the state of the cache's backing store, and a Redis pair's roles."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The part of `dss status` that reports expiry dates and plaintext connections."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime

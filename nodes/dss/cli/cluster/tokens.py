@@ -1,7 +1,5 @@
 """`dss tokens create`: generates a bearer token and its entry for AUTH_TOKENS."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

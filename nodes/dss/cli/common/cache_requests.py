@@ -1,7 +1,5 @@
 """Cache requests that also work while the link between two cache nodes is cut."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.base.limits import CACHE_TAGS_MAX

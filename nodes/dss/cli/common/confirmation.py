@@ -1,7 +1,5 @@
 """Asks for confirmation before a destructive command runs, unless a script runs it."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Creates the HTTP and SDK clients of `dss` commands, configured by options and the environment."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@ A write is retried on another endpoint only if the previous endpoint cannot have
 module avoids aiohttp, which takes longer to import than most commands take to run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """JSON that preserves numbers exactly: `19.90` is never converted to a float and back."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A terminal table that is redrawn in place. rich is imported only when one is created."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Building blocks for the argument parsers: subcommands, aliases and validated argument types."""
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import re

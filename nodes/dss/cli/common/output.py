@@ -3,8 +3,6 @@
 rich is imported only when a table is printed to a terminal.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Progress lines for commands that may run for a long time."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ to `unescaped(stream)` instead, and must escape its own text. Newlines pass, so 
 client also needs `escape_controls`, which `Output` applies.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterable, Iterator

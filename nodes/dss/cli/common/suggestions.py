@@ -1,7 +1,5 @@
 """Formats the `dss` commands that error messages and hints suggest, ready to paste and run."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -5,8 +5,6 @@ settings, which become Modified. A price change invalidates the other nodes' cop
 a stored value that no node has cached, so it appears only after an eviction or a node's restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Runs `dss demo`: finds the cluster, starts the activities, reports progress and cleans up."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

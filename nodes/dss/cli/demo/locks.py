@@ -8,8 +8,6 @@ A long import holds `catalog`, and everything that needs the catalog queues behi
     catalog-import  holds `catalog`
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial

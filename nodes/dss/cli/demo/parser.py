@@ -1,7 +1,5 @@
 """The argument parser of `dss demo`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from dss.cli.common.options import (

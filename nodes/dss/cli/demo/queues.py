@@ -4,8 +4,6 @@ Every queue has limits and every message has a TTL, so the data stays bounded ev
 a queue in the console.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """What the demo's activities share: the name prefix, named clients, counters and the retry loop."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The `kubectl dss` commands that modify a cluster."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -3,8 +3,6 @@
 It needs no DSSCluster, DSSBackup or operator, because the accident may have deleted them all.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """`kubectl dss ui`: keeps a port-forward to the web console open, on a stable local port."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shlex

@@ -11,8 +11,6 @@ therefore needs no ephemeral storage, and resumes when the init container restar
 cluster has TLS, both sides use the files that the nodes' TLS_* variables name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import os

@@ -4,8 +4,6 @@ The result is written to the pod's termination message, so the operator does not
 read logs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Runs kubectl with the user's credentials, and selects the DSSCluster that a command targets."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import contextlib

@@ -1,7 +1,5 @@
 """The `kubectl-dss` entry point, which kubectl runs for `kubectl dss`. Exit codes match `dss`."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Callable, Sequence

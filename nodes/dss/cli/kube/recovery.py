@@ -3,8 +3,6 @@
 The command runs in temporary pods, because a member's own pod may be failing, and must be stopped.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -3,8 +3,6 @@
 Browsers do not trust a cluster's CA, so they would warn about the node's certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

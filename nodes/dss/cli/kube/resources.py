@@ -1,7 +1,5 @@
 """Finds a cluster's DSSQueues and DSSUsers that are not Ready, in all visible namespaces."""
 
-from __future__ import annotations
-
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Except for `status --live`, they query only the API server, so they work while all nodes are down.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import Final

@@ -4,8 +4,6 @@ A node waits at most WAIT_MS_MAX per request, so a longer wait is a series of ov
 polls. Each request supersedes the previous one and inherits its position in the lock's wait queue.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading

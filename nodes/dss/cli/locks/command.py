@@ -1,7 +1,5 @@
 """Starts the command of `dss lock run`, passes signals to it, and waits for its end."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """The argument parsers of the `dss lock` commands."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ The lock is held through the Python SDK. If the session's keepalives fail, the S
 as lost by the time the session could first expire on the lock nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Shows an interactive user what is blocking a lock request that has to wait."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

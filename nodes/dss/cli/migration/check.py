@@ -4,8 +4,6 @@ The check only reads files. It imports none of the application's code and connec
 needs no database, no secrets and no cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """`dss move-tasks`: moves the waiting Celery tasks to another broker."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

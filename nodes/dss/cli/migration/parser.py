@@ -1,7 +1,5 @@
 """The argument parsers of `dss doctor --project` and `dss move-tasks`."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 A report consists of these texts and of locations. It never quotes a file, so it has no passwords.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 from typing import Final, NamedTuple

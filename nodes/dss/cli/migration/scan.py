@@ -1,7 +1,5 @@
 """Applies the rules to the text of one file, without running it."""
 
-from __future__ import annotations
-
 import ast
 import re
 import warnings

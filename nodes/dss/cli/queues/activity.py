@@ -1,7 +1,5 @@
 """The `dss queue` commands for workers, and for their running and finished tasks."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """The `dss queue` commands that inspect and clean up queues. None of them leases a message."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """The `dss queue` commands that configure queues, and send, receive and settle messages."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Recognizes pretty-printed JSON in the input of `dss queue send -`, whose lines are fragments."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Converts the arguments and standard input of `dss queue send` to message bodies."""
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import io

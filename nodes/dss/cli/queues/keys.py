@@ -1,7 +1,5 @@
 """The `dss queue` commands that pause a queue, and that inspect and control one of its keys."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The HTTP client of the `dss queue` commands, which adapts node errors to the command line."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Updates the result of a task that is cancelled or rerun (base/task_formats.py)."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

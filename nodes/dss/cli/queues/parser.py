@@ -1,7 +1,5 @@
 """The argument parsers of the `dss queue` commands."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """`dss queue peek`: lists and searches a queue's messages or dead letters, without leasing them."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator

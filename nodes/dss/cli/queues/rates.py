@@ -1,7 +1,5 @@
 """Parses and formats rate limits, such as `10/s` and `100/15min`."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from typing import Any, Final

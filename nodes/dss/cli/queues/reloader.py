@@ -4,8 +4,6 @@ The supervisor never imports the application, so no error in the application can
 subprocess runs the same command, and recognizes its role by an environment variable.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import os

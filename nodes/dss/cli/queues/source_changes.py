@@ -7,8 +7,6 @@ Each directory is watched by itself. A recursive watch would include virtual env
 exhaust the system's watches, and data directories, which change all the time.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

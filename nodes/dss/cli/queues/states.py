@@ -1,7 +1,5 @@
 """The words for the states of tasks and messages in text output. JSON has the API's own values."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from dss.cli.common.output import BAD, GOOD, PENDING, Styled

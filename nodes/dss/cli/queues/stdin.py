@@ -1,7 +1,5 @@
 """`dss queue send QUEUE -`: sends each line of standard input as a message, in batches."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

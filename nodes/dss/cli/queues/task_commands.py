@@ -1,7 +1,5 @@
 """The `dss task` commands for one task: show, watch, cancel and rerun it."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -1,7 +1,5 @@
 """`dss task history`: searches the tasks that have ended."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads the status of a task, and formats it for people."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from typing import Any, Final

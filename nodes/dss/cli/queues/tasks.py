@@ -1,7 +1,5 @@
 """The `dss queue` commands for tasks: cancel them, run them now, and list their schedules."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """Parses and formats durations with units, such as `7d`, and points in time."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import time

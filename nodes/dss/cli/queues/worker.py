@@ -1,7 +1,5 @@
 """`dss worker`: imports a `Worker` from the user's code, and runs it."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import importlib.util

@@ -3,8 +3,6 @@
 It runs every few seconds, so it imports neither the SDK nor the application.
 """
 
-from __future__ import annotations
-
 import argparse
 import socket
 from typing import Final

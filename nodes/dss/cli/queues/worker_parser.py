@@ -1,7 +1,5 @@
 """The arguments of `dss worker` and `dss worker-health`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from functools import partial

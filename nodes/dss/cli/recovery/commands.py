@@ -1,7 +1,5 @@
 """Runs `dss recover` on one node's data directory, or on all those of a local cluster."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

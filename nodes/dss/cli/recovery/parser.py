@@ -1,7 +1,5 @@
 """The argument parser of `dss recover`."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Explains a recovery plan to the administrator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP, META_GROUP

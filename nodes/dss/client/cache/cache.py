@@ -1,7 +1,5 @@
 """`client.cache`: the cache API of the asyncio client."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping

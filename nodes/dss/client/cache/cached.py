@@ -5,8 +5,6 @@ percent-encoded, so that an argument such as `7/price` cannot produce another ca
 differ but have one key, such as those for 7 and "7", are told apart by call_identity.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import hashlib

@@ -9,8 +9,6 @@ For each text, exactly one value has an empty description: that of the annotated
 an annotation, the int or else the str. Ordinary results are thus stored without a digest.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable

@@ -8,8 +8,6 @@ A reference has no key in it. Its reader supplies the owner, so a forged referen
 reader fetch or delete unrelated keys.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`dss.client.cached`: the `cached` decorator for functions that are defined before `connect`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, ParamSpec, TypeVar

@@ -4,8 +4,6 @@ A key that fails temporarily is retried in its own request. So is every key of a
 rejects because of one bad item, or because its DSS version does not support batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial

@@ -9,8 +9,6 @@ The near cache is emptied when the WebSocket connection breaks. If the node does
 caches, the client sends ordinary reads and caches nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

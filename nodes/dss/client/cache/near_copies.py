@@ -13,8 +13,6 @@ the caller, but the value is not cached locally.
 This module does no I/O: near_cache.py sends the requests.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from itertools import islice

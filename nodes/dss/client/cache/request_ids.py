@@ -1,7 +1,5 @@
 """Gives `incr` and `add` a request id, by which the nodes deduplicate their retries."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Container

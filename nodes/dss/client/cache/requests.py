@@ -4,8 +4,6 @@ A cache that is down must not make every request of an application slow. The fir
 for a few seconds. If that fails, a circuit breaker opens, and later callers make a single attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Container
 from typing import Any, Final, NamedTuple
 

@@ -14,8 +14,6 @@ running them one after another would make the last waiter wait for every failure
 The load function runs in its caller's task or thread (cache.py, sync/cache.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator

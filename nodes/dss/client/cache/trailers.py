@@ -6,8 +6,6 @@ whitespace. The trailer is therefore a line feed, and then the deflated hints wi
 0 bit and a tab for each 1 bit.
 """
 
-from __future__ import annotations
-
 import zlib
 from functools import lru_cache
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Encodes and decodes cached values, and validates TTLs, keys and versions."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Collection

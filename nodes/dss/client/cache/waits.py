@@ -7,8 +7,6 @@ The keys of all callers are merged into a bounded number of requests, so that wa
 use up the connection's limit on requests in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

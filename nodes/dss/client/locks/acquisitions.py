@@ -1,7 +1,5 @@
 """Acquires and releases the lock of one handle, for the asyncio and the blocking client."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import warnings

@@ -1,7 +1,5 @@
 """Sends requests to the lock nodes, with retry deadlines that the callers choose."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import cached_property
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Checks the functions that a lock handle decorates, for the asyncio and the blocking client."""
 
-from __future__ import annotations
-
 import inspect
 from typing import TypeVar
 

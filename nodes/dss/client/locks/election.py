@@ -1,7 +1,5 @@
 """`client.election(name)`: leader election. The leader is the holder of a lock."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from typing import Any, Final

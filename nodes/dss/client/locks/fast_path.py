@@ -17,8 +17,6 @@ rules:
   A handler that uses the client could wait for the I/O thread, which would wait for the mutex.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING, Any

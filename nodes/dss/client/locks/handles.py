@@ -1,7 +1,5 @@
 """The handles that `client.lock`, `locks`, `rwlock` and `semaphore` return."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps

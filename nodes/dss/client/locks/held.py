@@ -1,7 +1,5 @@
 """A held lock: its fencing token, how long it is safe to use, and the guard against its loss."""
 
-from __future__ import annotations
-
 import asyncio
 from threading import Thread
 from types import TracebackType

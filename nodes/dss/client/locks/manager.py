@@ -5,8 +5,6 @@ cancelled or times out, a background task cleans up: it cancels the wait, releas
 arrives late, and retries a release until a node responds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final

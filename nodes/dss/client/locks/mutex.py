@@ -1,7 +1,5 @@
 """The mutex for lock records that calling threads share with the I/O thread."""
 
-from __future__ import annotations
-
 import sys
 from _thread import RLock  # gevent does not patch it
 

@@ -11,8 +11,6 @@ waits. The wait queue is served strictly in order, so there is a deadlock if the
 blocked by holders that are themselves waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

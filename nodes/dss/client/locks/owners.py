@@ -11,8 +11,6 @@ awaits therefore uses a new owner name. The nodes then cannot see that the task 
 so nested.py detects those deadlocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

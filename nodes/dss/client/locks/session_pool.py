@@ -9,8 +9,6 @@ can still detect its deadlocks.
 A program may compute a new TTL for each lock, so unused sessions end, except the client's last one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Coroutine

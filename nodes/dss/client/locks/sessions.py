@@ -1,7 +1,5 @@
 """A lock session: sends keepalives, numbers its commands, and notifies holders when it is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -6,8 +6,6 @@ old one and keeps its position in the wait queue. The client tracks every reques
 is known, so that it never acquires a lock twice, and never holds a lock that no caller knows about.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -6,8 +6,6 @@ keepalives. A request must therefore take a "wait slot" before it waits at a nod
 gets no slot is queued in the client, and periodically tries to acquire its lock without waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

@@ -11,8 +11,6 @@ queue, and returns a result for the old number. While the window is full, new co
 the client, and lock releases leave that queue first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

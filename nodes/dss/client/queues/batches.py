@@ -4,8 +4,6 @@ Large batches are split to fit the request limits. Items that failed temporarily
 because their partition had no leader, are retried under the same rules as single requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """A thread that sends the heartbeats of the workers whose event loop a handler has blocked."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -4,8 +4,6 @@ Prefetched messages wait here while their leases are extended. Python does not t
 its loop ended, so a message counts as processed only when the loop requests the next one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import deque

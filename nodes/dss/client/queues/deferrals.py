@@ -9,8 +9,6 @@ Django and Dramatiq both call their default queue `default`, so a worker can als
 of another framework. It requeues that in the same way, but without a limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -4,8 +4,6 @@ The running tasks are sampled once a second, so a task pays only for one `finish
 best effort: no failure of it reaches the worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Leases are short, and one request extends them all. A job can therefore take hou
 messages of a process that dies are redelivered within seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

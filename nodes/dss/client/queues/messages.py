@@ -1,7 +1,5 @@
 """Received messages, peeked messages and dead letters, and their decoding from responses."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Converts outgoing messages and their options to request arguments, and splits large batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final

@@ -11,8 +11,6 @@ Below feature level 5, messages do not record that. The evidence is then a recen
 queue's count of expired leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -3,8 +3,6 @@
 Durations are seconds or timedeltas in this API, and milliseconds on the wire.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime

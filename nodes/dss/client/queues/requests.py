@@ -4,8 +4,6 @@ A method behaves like the method of `Queue` that has its name. It may take furth
 HTTP API, and creates no tracing span.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

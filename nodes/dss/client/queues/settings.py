@@ -5,8 +5,6 @@ changes an existing queue. A change at run time therefore survives sends, reconn
 replacement of child processes. Settings that a DSSQueue manages are never changed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextlib import suppress

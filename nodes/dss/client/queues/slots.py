@@ -14,8 +14,6 @@ A prefetched task can still overtake a limited one inside a framework, and a que
 after its messages were prefetched. A watchdog releases those messages, which then do not start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """`Snooze`: a task's request to run again later, and to hold back its key or queue meanwhile."""
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import suppress

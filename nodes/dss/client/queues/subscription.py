@@ -18,8 +18,6 @@ thread to run them. They leave these rules to a `Subscription`:
   never refuse acks, so a request for each would keep them overloaded until leases expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

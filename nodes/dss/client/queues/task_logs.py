@@ -1,7 +1,5 @@
 """Logs records about single tasks. Each names its task, in the text and as attributes."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import Final, NamedTuple

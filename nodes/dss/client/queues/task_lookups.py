@@ -1,7 +1,5 @@
 """The requests about single tasks: their status and its changes, cancellation, and the history."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

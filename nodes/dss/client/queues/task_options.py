@@ -4,8 +4,6 @@ Both frameworks accept options of any name, so an application may use the last t
 own. No value may therefore fail a send, or merge tasks that have different names.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The state of one task, as `Queue.status`, `watch`, `cancel` and `history` return it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime

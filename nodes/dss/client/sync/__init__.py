@@ -10,8 +10,6 @@ are thread-safe. A thread cannot be cancelled when its lock is lost, so call `he
 a callback that stops the work to `held.guard(on_lost=…)`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager

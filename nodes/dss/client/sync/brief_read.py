@@ -8,8 +8,6 @@ a profiler's frequent signals it would wait forever for a node that hangs. The C
 returns at the first signal.
 """
 
-from __future__ import annotations
-
 import _socket
 import socket
 import struct

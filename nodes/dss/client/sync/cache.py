@@ -6,8 +6,6 @@ Load functions run in the caller's thread. Iterable arguments are also consumed 
 iterating may block, as it does for a Django QuerySet or for `keys()`.
 """
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ParamSpec, TypeVar, Unpack, overload

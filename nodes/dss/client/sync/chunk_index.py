@@ -9,8 +9,6 @@ A reference is written only once. If its write has finished and the key has anot
 chunks are therefore garbage.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Collection, Mapping

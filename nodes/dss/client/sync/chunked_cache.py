@@ -8,8 +8,6 @@ Replaced chunks are deleted at once if this object has seen the large value. Oth
 until they expire, or until any process writes a large value (chunk_index.py).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress

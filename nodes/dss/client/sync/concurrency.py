@@ -7,8 +7,6 @@ database queries. The loop would also stop renewing leases whenever another gree
 computing.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import select

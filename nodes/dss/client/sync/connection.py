@@ -8,8 +8,6 @@ A signal handler may raise any exception during a request, including a TimeoutEr
 therefore counts as the connection's failure only if it has an `errno`.
 """
 
-from __future__ import annotations
-
 import _socket
 import socket
 import ssl

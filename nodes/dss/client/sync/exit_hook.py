@@ -5,8 +5,6 @@ Handlers run in reverse order of registration, so a library cannot register the 
 finalizer of a registered object therefore runs last.
 """
 
-from __future__ import annotations
-
 import atexit
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The locks, sessions and elections of the blocking client, as wrappers around the asyncio ones."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

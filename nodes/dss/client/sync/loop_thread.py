@@ -10,8 +10,6 @@ loop. A forked child starts its own I/O thread. Three rules hold:
 * A call from the I/O thread itself raises, because it would wait for itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

@@ -6,8 +6,6 @@ stream's job. A caller never waits for the pool. If no connection is free, the c
 stream, and the pool may open another connection in the background.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

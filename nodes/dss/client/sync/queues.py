@@ -1,7 +1,5 @@
 """The queues of the blocking client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Unpack

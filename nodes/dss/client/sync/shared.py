@@ -4,8 +4,6 @@ Those objects have no `close`, and an application factory may create any number 
 for each would leave a thread and its connections behind.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The blocking client's consumers and workers. Its I/O thread keeps their messages leased."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import closing, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The `Transport` interface: implemented over WebSocket and HTTP, and by wrappers around them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 

@@ -8,8 +8,6 @@ A move neither loses nor reorders requests. The new connection is opened and ver
 requests then wait until the old node has responded to those in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

@@ -17,8 +17,6 @@ home that hangs or is unreachable. A wrong route is harmless, because that node 
 Retries use the default stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

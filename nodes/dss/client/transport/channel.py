@@ -12,8 +12,6 @@ connection in the calling thread. Unless that attempt succeeds, the call moves t
 which handles the outcome like that of any other first attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Container, Coroutine

@@ -1,7 +1,5 @@
 """Opens a WebSocket to the first node that accepts it, or explains why none does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter, defaultdict

@@ -11,8 +11,6 @@ Such a refusal means that the request had no effect. What follows depends on wha
 The whole detour counts as one attempt, so it also works while the circuit breaker is open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

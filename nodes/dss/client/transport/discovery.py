@@ -5,8 +5,6 @@ Kubernetes advertise names that do not resolve outside. An endpoint may also be 
 serves all three kinds. Among equally preferred cache nodes, each client has its own random order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -17,8 +17,6 @@ All services and transports follow the same steps:
 5. `NodeHealth` lists the node last for AVOID_S, and the routers ignore hints that name it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final

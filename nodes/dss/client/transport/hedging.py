@@ -1,7 +1,5 @@
 """Starts a further connection attempt beside one that is slow, like Happy Eyeballs (RFC 8305)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable

@@ -1,7 +1,5 @@
 """The HTTP transport, used where no WebSocket can be opened. It tries each node once."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools

@@ -1,7 +1,5 @@
 """Translates requests and responses between the WebSocket protocol's form and the HTTP API's."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ those may reach any node and say nothing about the request's node. There, the cl
 requests that it can retry, and it allows more time after each one in case all nodes are slow.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

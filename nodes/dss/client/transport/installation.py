@@ -17,8 +17,6 @@ What the client remembers, and what corrects it after a reset:
 | Queue settings, revocations, unsupported features | They expire within a minute. |
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A link starts as a candidate, which carries at most a probe. It then becomes the
 link. If the stream replaces it, the link is retired: it only waits for the responses to writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -6,8 +6,6 @@ follower then pushes a hint (api/locks/stream.py). The client moves only if the 
 discovery, because a client behind an ingress may be unable to reach it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -4,8 +4,6 @@ The addresses come only from the user's endpoints and from discovery, never from
 A proxy chooses the node for each connection, so it is tried until the right node responds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

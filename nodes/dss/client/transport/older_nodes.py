@@ -1,7 +1,5 @@
 """Handles nodes of an older release that do not support a request, as in a rolling upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final

@@ -5,8 +5,6 @@ named in the path go into the URL, and the codec turns the rest into the body or
 an operation, add a row here and a method that calls it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ The router follows the hint only after the leader has responded on a new connect
 client behind an ingress may be unable to reach it. Retries bypass the router.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ retried only if it is idempotent. Once one attempt has had an unknown outcome, t
 outcome counts as unknown until a retry succeeds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -13,8 +13,6 @@ An ordinary first attempt is the SDK's hot path, so it calls no method of the po
 the attributes `interceptor`, `overtaking_ops` and `routes`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sized
 from typing import Any, Final, Protocol
 

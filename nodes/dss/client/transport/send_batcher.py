@@ -4,8 +4,6 @@ Each caller gets the result that its send would have had alone. A batch costs th
 of what the same messages cost as single sends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import math

@@ -5,8 +5,6 @@ A message is a msgpack array of `[request_id, op, args]`, and the node replies w
 response completes its future as soon as it is read, so a connection needs no task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections import deque

@@ -6,8 +6,6 @@ oldest is probably too late already (adaptive LIFO). Only then do waiting calls 
 burst completes. For the same reason, a lock call outlasts its `wait` only while the backlog drains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from bisect import insort

@@ -3,8 +3,6 @@
 aiohttp's own `ws_connect` is not used, because it adds a queue and a task to every read.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import ssl

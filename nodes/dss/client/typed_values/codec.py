@@ -1,7 +1,5 @@
 """Encodes a value as JSON and hints, verifies that they restore it, and decodes them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress

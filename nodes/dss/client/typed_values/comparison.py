@@ -6,8 +6,6 @@ input for the annotation, such as a dict for a model or an int for a float, and 
 Outside a record, no validator has seen a part yet, so one may still change it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

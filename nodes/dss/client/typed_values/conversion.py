@@ -1,7 +1,5 @@
 """Converts JSON to a type. msgspec does that, unless the type needs pydantic."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter, OrderedDict, defaultdict
 from typing import Any, Final

@@ -7,8 +7,6 @@ A message is not trusted to choose a class. A name is only looked up among the c
 annotation, their loaded subclasses, and `_STANDARD`. Nothing is imported.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Lists the classes in an annotation, and the parts of a value."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections import deque

@@ -1,7 +1,5 @@
 """Keeps the further fields of a subclass in the process, unless the annotation names them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.client.pydantic_models import is_model

@@ -1,7 +1,5 @@
 """Converts the fields of SQLModel's table classes, which accept any JSON without validation."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -4,8 +4,6 @@ The JSON has every field, so that a generated default arrives unchanged. Validat
 counts every field as set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

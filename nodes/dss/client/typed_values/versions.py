@@ -4,8 +4,6 @@ Validation chooses any member of a union whose fields fit. So the hints count th
 *path*, such as `$.lines[].price`, and the receiver's copy must have the same ones.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import Enum

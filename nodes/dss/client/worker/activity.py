@@ -1,7 +1,5 @@
 """Describes a worker's attempts in its heartbeats, and interrupts the one that a user cancels."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Final

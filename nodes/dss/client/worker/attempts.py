@@ -4,8 +4,6 @@ Cancelling a coroutine does not stop a thread that it waits for. A stopping work
 such threads, because it must not let the message be redelivered while they run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

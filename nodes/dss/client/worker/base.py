@@ -1,7 +1,5 @@
 """What the asyncio and the blocking worker share: tasks, schedules, hooks and running."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Counts one process's free task slots, and decides when to recycle the process."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

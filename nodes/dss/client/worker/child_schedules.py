@@ -5,8 +5,6 @@ datagram socket. For each schedule, a child sends one end of a new connection th
 connection carries the request and the response. A child that is killed thus blocks no other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import socket

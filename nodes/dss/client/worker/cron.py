@@ -6,8 +6,6 @@ gets only local times without a zone. With a zone whose clock does not change by
 hour, or changes at 23:00, its search can lose runs or never end.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

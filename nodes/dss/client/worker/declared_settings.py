@@ -1,7 +1,5 @@
 """Checks a worker's `queue_settings` against its queues, and keeps dead letters from running."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Finds a client for an asyncio worker whose `client` is not set."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

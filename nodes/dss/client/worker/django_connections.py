@@ -4,8 +4,6 @@ A worker's threads live for days, so a connection that the database has closed w
 every later task in its thread. Django is optional, and is imported only if the program uses it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager

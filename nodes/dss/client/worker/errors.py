@@ -5,8 +5,6 @@ task a dead letter. A group of only `Snooze`s uses no attempt. Any other group i
 whose retry waits for the longest delay that a member would have caused alone.
 """
 
-from __future__ import annotations
-
 from dss.base.errors import Invalid
 from dss.base.limits import DELAY_MS_MAX
 from dss.client.checks import Duration, check_seconds

@@ -1,7 +1,5 @@
 """The reasons for which a stopping worker cuts off its running tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -10,8 +10,6 @@ until it is no longer live or starts to shut down.
 The limit for a blocked loop is the worker's `lease`, after which its tasks count as stalled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import threading

@@ -3,8 +3,6 @@
 It has its own thread, so it responds while the event loop is blocked and all task threads are busy.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import selectors

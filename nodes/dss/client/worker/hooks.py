@@ -1,7 +1,5 @@
 """The user's hooks around tasks and processes. Each hook is stored as a context manager factory."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`Worker.lifespan`: connects a worker while an ASGI application runs, and may run it there."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

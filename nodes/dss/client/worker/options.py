@@ -1,7 +1,5 @@
 """The options of a worker, and their validation."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple

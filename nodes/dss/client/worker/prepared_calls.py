@@ -1,7 +1,5 @@
 """Calls of tasks that are encoded now and sent later, and sending many of them in batches."""
 
-from __future__ import annotations
-
 import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -12,8 +12,6 @@ The parent also extends the children's leases and enforces their time limits: se
 A further process between the parent and each child cleans up if either dies: see reaper.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """`report_progress`, which passes a value from a running task to its worker's heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

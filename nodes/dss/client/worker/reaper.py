@@ -12,8 +12,6 @@ To kill the child, the reaper suspends it and stops its subprocesses first. A de
 the pipes to which their cleanup writes.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import os

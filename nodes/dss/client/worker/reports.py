@@ -1,7 +1,5 @@
 """Describes where an attempt has failed, for the console and `dss queue peek`."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

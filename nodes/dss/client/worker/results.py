@@ -9,8 +9,6 @@ example at the end of its TTL. A reader that finds no outcome checks the queue (
 The client that cancels a waiting task stores a failure here too (base/task_formats.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -7,8 +7,6 @@ A worker has one `QueueRunner` for each of its queues, and they share the task s
 (queues/slots.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -11,8 +11,6 @@ The marker also describes the schedule for the console and `dss queue schedules`
 has the request that sends the task, which the console executes with its user's own token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """The producer's side of a task: sending a call, looking it up, and getting its result."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping
 from copy import copy
 from dataclasses import replace

@@ -9,8 +9,6 @@ A child publishes the time limits of its tasks in the same way. Blocking code ca
 the parent kills the child when a limit is exceeded, and then settles the child's messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import mmap

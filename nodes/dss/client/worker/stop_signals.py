@@ -1,7 +1,5 @@
 """Routes SIGTERM and SIGINT to the workers of this process, but not to processes that it forks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

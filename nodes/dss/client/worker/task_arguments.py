@@ -1,7 +1,5 @@
 """Checks a task's arguments, and carries them and its result with their annotated types."""
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import operator

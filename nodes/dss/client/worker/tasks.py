@@ -1,7 +1,5 @@
 """Tasks: the functions that a worker runs, with their message format and retry policy."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar

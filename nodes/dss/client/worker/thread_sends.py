@@ -1,7 +1,5 @@
 """Makes the asyncio `Task.send` and `Task.result` work in `def` tasks, which cannot await them."""
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import logging

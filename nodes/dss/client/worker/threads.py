@@ -3,8 +3,6 @@
 The threads of `concurrent.futures` and `asyncio.to_thread` would keep the process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Formats a task's traceback within a size limit, without losing the task's own frames."""
 
-from __future__ import annotations
-
 import os
 import re
 import traceback

@@ -3,8 +3,6 @@
 Workers and sends create a missing queue, so such a name causes no error.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from contextlib import suppress

@@ -5,8 +5,6 @@ no worker stores anything for a task that has expired or was purged, and a store
 outdated once the task has been redriven.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The asyncio `Worker` and `Task`: function calls that are sent through a queue."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

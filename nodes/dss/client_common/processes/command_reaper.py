@@ -11,8 +11,6 @@ The two exchange lines of text over a socket:
 * To the wrapper, once it may release the lock: `exited CODE`, `lost 0` or `failed ERRNO`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select

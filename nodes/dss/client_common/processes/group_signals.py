@@ -4,8 +4,6 @@ A wrapper must forward only the first kind: many programs treat a second Ctrl-C 
 at once. The system does not report the difference, so an idle process in the group is a witness.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

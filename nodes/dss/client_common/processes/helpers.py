@@ -4,8 +4,6 @@ A fork would be quicker. But it would keep the memory and the command line of it
 command that kills processes by name would end both, and leave nothing to clean up.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -5,8 +5,6 @@ publishes the mark (linux.py) of its running task in a shared file. The janitor 
 worker's end of a pipe closes.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import signal

@@ -11,8 +11,6 @@ Such an orphan is normally adopted by init, and nothing then connects it to its 
 On other systems, these functions have no effect.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Lists the processes of this machine: from `/proc` on Linux, and from `ps` on other systems."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

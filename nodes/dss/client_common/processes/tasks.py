@@ -5,8 +5,6 @@ subprocess. This module therefore wraps `subprocess.Popen`, which asyncio uses t
 have no effect outside tasks, so they are never removed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ group, and so lose Ctrl-C, Ctrl-Z and /dev/tty. A process can also leave its gro
 therefore found by ancestry, and its orphans by the means in linux.py.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -16,8 +16,6 @@ cluster. The same applies to a ConfigMap whose checksum is in a pod template.
   `spec_warnings.py` finds settings that are valid but unsafe.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.deploy.kube.ingress import ingress

@@ -4,8 +4,6 @@ The DSSBackup owns the Job or CronJob, which `dss_operator.backup` creates and m
 do not have the cluster's label, so that they are not mistaken for DSS nodes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

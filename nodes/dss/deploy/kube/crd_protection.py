@@ -8,8 +8,6 @@ because that command also deletes the policy. The operator therefore creates a s
 is in no manifest and survives uninstallation.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.deploy import backup_crd

@@ -4,8 +4,6 @@ The prefix `/v1/locks` does not match `/v1/locks:stream`, so each route with a c
 path. Per-node admin routes (/v1/raft/…) are not listed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.deploy.kube.names import ClusterRef, Object, manifest

@@ -4,8 +4,6 @@ The alert rules and the dashboards are shared with the Compose stack; alerts.py 
 define them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final

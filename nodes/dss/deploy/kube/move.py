@@ -7,8 +7,6 @@ keeps the member's new pod off every machine, until the operator has tied that p
 The guide exits after a while, so the member also starts if the operator has failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Names, labels and common metadata of the objects that belong to a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """Render the lock, queue and cache nodes: peer lists, Services and StatefulSets."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ that would break a member's identity, storage or peer lists. The API server chec
 when it receives the StatefulSet or Job.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import PurePosixPath

@@ -1,7 +1,5 @@
 """Merge a user's `podTemplate`, which override_checks.py has validated, into a pod template."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ it. The probe also runs while the member's old pod still exists. The rewritten r
 scheduler judge the probe as it will judge the member's new pod.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

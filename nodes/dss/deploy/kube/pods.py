@@ -3,8 +3,6 @@
 All pods meet the `restricted` Pod Security Standard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

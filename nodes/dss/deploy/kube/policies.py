@@ -4,8 +4,6 @@ Egress is restricted only for Redis. Other pods need DNS and possibly an externa
 addresses are unknown.
 """
 
-from __future__ import annotations
-
 from dss.deploy.kube.monitoring import has_metrics_token
 from dss.deploy.kube.names import ClusterRef, Object, manifest, resource_name, selector
 from dss.deploy.kube.redis import redis_ports

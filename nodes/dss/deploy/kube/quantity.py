@@ -4,8 +4,6 @@ The API server stores quantities in canonical form. A quantity sent in any other
 like drift in every reconcile.
 """
 
-from __future__ import annotations
-
 import re
 from fractions import Fraction
 from math import ceil

@@ -4,8 +4,6 @@ Tests check this table against the operator's API calls: every granted verb is u
 verb is needed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

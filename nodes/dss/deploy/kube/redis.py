@@ -8,8 +8,6 @@ identity Secret, and Redis opens a second port for TLS once that Secret exists. 
 stays open for the probes. Once no node uses that port, the Service and the NetworkPolicy omit it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

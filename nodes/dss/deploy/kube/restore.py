@@ -10,8 +10,6 @@ members onto it. A separate pod mounts the PVC and serves the backup over HTTP u
 ready.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 from typing import Final

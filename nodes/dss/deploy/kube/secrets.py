@@ -3,8 +3,6 @@
 The caller supplies the existing values and the source of randomness.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Render the Service to which a component's clients connect."""
 
-from __future__ import annotations
-
 from dss.deploy.kube.ingress import backend_annotations
 from dss.deploy.kube.names import ClusterRef, Object, manifest, resource_name, selector
 from dss.deploy.model import ROLES, DSSCluster

@@ -1,7 +1,5 @@
 """Finds the unsafe settings that stay valid, because an earlier release accepted them."""
 
-from __future__ import annotations
-
 from dss.deploy.kube.monitoring import has_metrics_token
 from dss.deploy.kube.names import ClusterRef
 from dss.deploy.kube.redis import affordable_mib, maxmemory_mib

@@ -5,8 +5,6 @@ its key and the CA bundle. The operator fills these Secrets, even if the user su
 certificates, so that pods receive only files that have been validated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ The feature level is the newest version of the replicated behaviour that the ima
 writes both values to its termination message, which the operator reads before an upgrade.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

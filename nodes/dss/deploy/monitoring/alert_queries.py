@@ -6,8 +6,6 @@ The queries are written for one cluster. `shared_alerts` adds the cluster's labe
 Nodes of earlier releases lack some metrics, so a query falls back on the ones that they do export.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _UP: Final = 'up{job=~"dss-.*"}'

@@ -7,8 +7,6 @@ A rollout or drain that goes well must raise no alert. One fault must raise few,
 instance per Raft group or per link between nodes.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

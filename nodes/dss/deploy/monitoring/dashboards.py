@@ -7,8 +7,6 @@ The operator writes the dashboards into a ConfigMap. Any change to them, includi
 description, restarts Grafana in every cluster at the next operator upgrade.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final, Literal
 

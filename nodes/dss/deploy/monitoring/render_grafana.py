@@ -1,7 +1,5 @@
 """Render the dashboards of dashboards.py as Grafana's JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ The operator writes these files into ConfigMaps. Any change to their text restar
 Grafana in every cluster at the next operator upgrade.
 """
 
-from __future__ import annotations
-
 import json
 from functools import lru_cache
 from typing import Any, Final, NamedTuple

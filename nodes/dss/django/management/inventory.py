@@ -1,7 +1,5 @@
 """The keys of both caches, each once, in a temporary file, because they may not fit into memory."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Recovers a cache key from its stored form, and decides which alias a stored key belongs to."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from enum import Enum, auto

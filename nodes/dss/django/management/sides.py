@@ -1,7 +1,5 @@
 """Strict access to the two caches of a `MirroredCache`: an outage never looks like a miss."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator

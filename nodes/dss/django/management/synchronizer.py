@@ -4,8 +4,6 @@ A value in the mirror is replaced or deleted only if it is provably this cache's
 it, and its key fits no other alias as well. Whatever then stays different is reported as left.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The entry for INSTALLED_APPS, which adds the outbox's table."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.apps import AppConfig

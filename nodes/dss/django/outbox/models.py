@@ -1,7 +1,5 @@
 """The outbox's table, for migrations. It is the same as that of `dss.sqlalchemy`."""
 
-from __future__ import annotations
-
 from django.db import models
 
 from dss.django.outbox.outbox import TABLE

@@ -1,7 +1,5 @@
 """`Outbox`: sends tasks in the transactions of one of Django's databases."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterable, Sequence
 from functools import partial

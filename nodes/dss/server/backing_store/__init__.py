@@ -3,8 +3,6 @@
 Start reading at `ports.py`.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from pathlib import Path
 from typing import Final

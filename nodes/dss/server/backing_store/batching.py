@@ -4,8 +4,6 @@ The queue batches operations and reports their outcomes. It sends this process's
 operation (`ledger.Stamp`), so that the store can check that the process owns the key's hash slot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -10,8 +10,6 @@ there, so the challenger's peers do not claim the store, even if the challenger 
 A challenge changes only the mark, on servers that accept writes. It changes no role in a pair.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -61,8 +61,6 @@ rollback loses any of those writes, the slot's sequence falls below `acknowledge
 detected.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 Expired values are left out, and so are values that may be stale because the store has lost data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

@@ -12,8 +12,6 @@ values count as missing, and so do values that may be older than an acknowledged
 `fence` never return those (ledger.py explains how they are detected).
 """
 
-from __future__ import annotations
-
 from asyncio import Future
 from collections.abc import Callable, Sequence
 from typing import Protocol

@@ -5,8 +5,6 @@ each new connection, before it acquires hash slots, and periodically. It sends n
 store with a foreign mark, so a copy of a cluster's configuration cannot harm that cluster's data.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from typing import Final, NamedTuple

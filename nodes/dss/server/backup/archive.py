@@ -5,8 +5,6 @@ one group's state and one payload file are in memory at a time, and no temporary
 outside the backup.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets

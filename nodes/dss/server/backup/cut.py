@@ -3,8 +3,6 @@
 core/queues/marks.py explains the method.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 A listing reads only manifests and file sizes. `archive.verify` also reads the files.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The storage interface for backups, and its implementation for local folders."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ The copy is staged in a temporary folder and then renamed, so a crash at any poi
 restore that is run again keeps the files that it has already copied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Iterator, Sequence

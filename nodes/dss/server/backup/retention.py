@@ -10,8 +10,6 @@ from the same cluster. If all lock nodes, or all queue nodes, lose their disks a
 breaks, and later backups count as those of a new cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

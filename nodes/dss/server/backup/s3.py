@@ -1,7 +1,5 @@
 """Stores backups in an S3 bucket. Requires botocore, from the `s3` extra."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Reads one queue from a backup, with one partition's index and one payload file in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from difflib import get_close_matches
 from heapq import merge

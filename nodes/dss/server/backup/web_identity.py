@@ -1,7 +1,5 @@
 """Gets temporary S3 credentials for a web identity, such as a Kubernetes ServiceAccount."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from pathlib import Path

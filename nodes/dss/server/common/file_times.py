@@ -4,8 +4,6 @@ By default, `rsync` skips a file whose size and modification time, in whole seco
 the copy. A write in the second in which an earlier pass copied the file would thus be lost.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Cache nodes share one backing store, so a `store_` cause is no reason to avoid or restart a node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

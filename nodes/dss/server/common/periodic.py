@@ -5,8 +5,6 @@ runs at multiples of its interval on the monotonic clock, as Raft's heartbeats d
 measures short delays of the event loop must not, because it would measure the other periodic work.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What a cache node reports about its backing store, and how probes recognize a pair's roles."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

@@ -4,8 +4,6 @@ Validation collects all problems instead of stopping at the first. Callers print
 and exit with code 78. Messages never contain secrets.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping
 from ipaddress import ip_address

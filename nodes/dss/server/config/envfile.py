@@ -11,8 +11,6 @@ This parser is stricter in one respect: text after a closing quote is an error, 
 reads it as another name. The rules follow compose-go's `dotenv/parser.go`.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Callable, Mapping

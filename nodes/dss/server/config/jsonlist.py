@@ -4,8 +4,6 @@ The standard decoder reports the position of a syntax error, but not of an inval
 parser handles the array and its objects itself, and uses the standard decoder only for values.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, ClassVar, Final

@@ -9,8 +9,6 @@ The scheme `rediss` instead of `redis` enables TLS. A TLS URL may have a query s
 redis-py options in TLS_OPTIONS.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit

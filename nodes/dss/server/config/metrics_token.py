@@ -4,8 +4,6 @@ It is derived from the cluster secret, so a cluster has it without any setting. 
 else. The Compose stack computes the same value in a shell (tools/generate/render_compose.py).
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

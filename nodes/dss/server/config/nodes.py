@@ -1,7 +1,5 @@
 """The validated configuration of one node process. `config.py` parses it."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import msgspec

@@ -1,7 +1,5 @@
 """Parse peer lists, which are JSON arrays of `{id, host, port, peer_port}`."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -11,8 +11,6 @@
 itself. The rules follow compose-go's `template/template.go`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

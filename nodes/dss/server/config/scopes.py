@@ -1,7 +1,5 @@
 """The scope of a bearer token: the actions that it may perform, and on which names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

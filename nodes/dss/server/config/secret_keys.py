@@ -5,8 +5,6 @@ key only if it may also write it. The rule needs no help from the clients, so it
 sessions that earlier releases have stored.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

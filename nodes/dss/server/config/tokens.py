@@ -4,8 +4,6 @@ Nodes are configured with each token's SHA-256, never with the token itself. Tok
 random, so a slow password hash would add no security.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from typing import Annotated, Any, Final

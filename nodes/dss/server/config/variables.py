@@ -3,8 +3,6 @@
 Validation, `.env.example` and docs/configuration.md are all derived from this table.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final, Literal, get_args

@@ -5,8 +5,6 @@ the Kubernetes operator resolves a stuck election by making one specific member 
 campaigning for a while).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Holds batches of Raft commands for up to one election timeout while no leader is reachable."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

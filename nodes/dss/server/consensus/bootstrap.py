@@ -16,8 +16,6 @@ must have no Raft groups yet, and must have the same backup. Otherwise, if all l
 disks, they could restore an old backup while the queue nodes still hold newer data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -7,8 +7,6 @@ voters which nodes they can reach. If one of them reaches more voters than the l
 leader transfers leadership to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Delivers the responses to Raft commands through futures, for HTTP handlers and services."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -8,8 +8,6 @@ The cycle also sends the heartbeats, so it lingers for at most one heartbeat int
 node's iterations are slow, and several of them could exceed the followers' election timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

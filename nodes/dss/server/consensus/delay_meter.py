@@ -1,7 +1,5 @@
 """Condenses samples of a process's stalls and round trips into figures that ignore outliers."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from statistics import median_high

@@ -5,8 +5,6 @@ work. A node with a full disk suspends its replicas (engine/disk_space.py). This
 running event loop. api/http_server/disk_watchdog.py covers a loop that is blocked on the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ A disk is judged only against its peers' disks. Stepping aside helps only if a q
 without this node, so a single node, or one among equally slow nodes, keeps working as it can.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

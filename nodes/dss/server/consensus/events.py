@@ -7,8 +7,6 @@ its own early rounds, and not the leaders before it or the attempts to resolve i
 A restart erases these buffers, so a remediation restart is recorded by the restarted node's peers.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

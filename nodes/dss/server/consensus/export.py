@@ -1,7 +1,5 @@
 """Copies a group's state for a backup, including every write acknowledged before the request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The wire messages that forward Raft commands to the leader, and carry the responses back."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

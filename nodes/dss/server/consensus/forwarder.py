@@ -12,8 +12,6 @@ leader could forward a batch in a loop. A batch that exceeds a hop limit therefo
 while the nodes learn who leads, before it is routed again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 

@@ -4,8 +4,6 @@ A node announces its shutdown to its peers, so that they do not transfer leaders
 nodes stop at once, a leader therefore finds no successor, and skips the transfer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

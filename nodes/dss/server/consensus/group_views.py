@@ -3,8 +3,6 @@
 `Host` extends this class with the code that drives the engine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar

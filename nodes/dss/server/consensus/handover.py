@@ -3,8 +3,6 @@
 The node keeps serving as a follower. handover_policy.py has the rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -10,8 +10,6 @@ that grows exponentially with each relapse. Meanwhile, it takes over only from a
 slower than it was itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from itertools import permutations
 from typing import Final

@@ -5,8 +5,6 @@ whether the fsync runs in a thread. It forwards proposals to leaders on other no
 no leader, it holds proposals for up to one election timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -7,8 +7,6 @@ timeout. The pings must fail twice in a row, because a single failure may only m
 own process was paused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

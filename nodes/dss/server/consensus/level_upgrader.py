@@ -3,8 +3,6 @@
 A group's feature level decides which commands and behaviours of newer releases it may use.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Final
 

@@ -9,8 +9,6 @@ This module ignores two other cases. Raft handles a completely silent peer with 
 TCP handles a peer that is only slow to read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -8,8 +8,6 @@ itself. After it has joined the metadata Raft group, its address is recorded in 
 (services/metadata/service.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The `dss_raft_*` metrics, which are read from the engine's counters at scrape time."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.consensus.host import Host

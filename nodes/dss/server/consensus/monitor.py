@@ -1,7 +1,5 @@
 """The base class for monitors that run in the background for the lifetime of a node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from dss.base.tasks import BackgroundService

@@ -1,7 +1,5 @@
 """Adds the lock nodes to their Raft groups again after `dss recover`, as soon as they connect."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -9,8 +9,6 @@ directory is replaced later is therefore not an initial member. It ignores any s
 and gets its state from the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

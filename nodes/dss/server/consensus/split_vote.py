@@ -10,8 +10,6 @@ so votes for another member.
 The mode requires ALLOW_TEST_MODE=1 (config/config.py). None of this code runs without TEST_MODE.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Decides whether the WAL's fdatasync runs on the event loop or in a thread."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -8,8 +8,6 @@ such a majority, the node continues from the last agreed time, or has no wall-cl
 Every clock is kept as its *offset*: its Unix time minus this node's monotonic time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

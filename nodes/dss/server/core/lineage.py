@@ -1,7 +1,5 @@
 """Compares the histories of two data directories (services/installation.py)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 RECOVERIES_MAX: Final = 32

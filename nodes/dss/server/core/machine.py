@@ -6,8 +6,6 @@ machines ignore `request_id`. `args` is a msgpack map, which is decoded into the
 for `op`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from struct import pack

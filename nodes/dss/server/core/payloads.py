@@ -9,8 +9,6 @@ never reused, and a deleted message never returns. Any replica's copy of a paylo
 good as any other, and replicas need not agree on which payloads they have spilled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat, takewhile
 from typing import Final, Protocol

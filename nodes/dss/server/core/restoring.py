@@ -5,8 +5,6 @@ the `Origin`, which holds the backup's name and the starting value for fencing t
 docs/operations/backup.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import TypeVar

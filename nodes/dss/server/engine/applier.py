@@ -1,7 +1,5 @@
 """Applies committed entries to the state machines, and responds to this node's requests."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from functools import partial

@@ -13,8 +13,6 @@ payload files it can delete. A replica is suspended in two cases:
 See docs/internals/consensus.md#full-disks.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final

@@ -12,8 +12,6 @@ The engine does not use asyncio. `consensus/host.py` runs it on an event loop, a
 runs the same code in virtual time.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from itertools import repeat

@@ -1,7 +1,5 @@
 """The state of one Raft group on this node, and the I/O callbacks needed to run the groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 

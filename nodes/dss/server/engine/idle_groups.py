@@ -5,8 +5,6 @@ covers all such groups. If a peer has been silent for too long, the groups that 
 resume their Raft heartbeats and election timers. Only then are the idle groups visited.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ that is offline, or configured with a lower maximum level, blocks the upgrade
 (docs/internals/decisions.md#feature-levels).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -19,8 +19,6 @@ segments from being freed. The budget check therefore also limits the size of th
 snapshotting such groups. Finally, it limits the number of entries that a restart must replay.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """A mutex for jobs that run on callbacks instead of coroutines."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

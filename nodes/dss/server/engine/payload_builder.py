@@ -1,7 +1,5 @@
 """Builds one payload file for a repair, a compaction or a catch-up."""
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_right
 from collections.abc import Callable

@@ -12,8 +12,6 @@ The replica then fetches the missing payloads, but only while all of the rest fi
 partial copy would be useless, and would take the space that other partitions need for sends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """The payload files of one Raft group, and the decision which of them to delete or rewrite."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Tracks which payloads of one partition the running backups still have to copy."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import pairwise

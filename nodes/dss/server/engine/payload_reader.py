@@ -3,8 +3,6 @@
 Files are read in a thread. A payload is returned only if its page has passed its checksum.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

@@ -11,8 +11,6 @@
 Rewrites and fetches run one file at a time on the whole node, which bounds their memory.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Services never access the Raft groups or the WAL directly. They submit commands,
 linearizable reads, and subscribe to role changes. `consensus/host.py` implements the interfaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 

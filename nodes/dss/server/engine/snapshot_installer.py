@@ -13,8 +13,6 @@ cannot serve. If fetching fails, the snapshot and the fetched files remain, and 
 triggers a retry. The leader gets no response meanwhile, so it eventually sends a newer snapshot.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Takes, sends, receives and installs the snapshots of all Raft groups on a node."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -13,8 +13,6 @@ leader of a quiet group therefore writes *checkpoints*: entries that only record
 them, each leader change would restart the timer (docs/internals/consensus.md#log-time).
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
 

@@ -6,8 +6,6 @@ ends and responds to its own client, even after a leader change. If a node has f
 to the leader, the leader sends that node the index and position.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.core.machine import Wake

@@ -1,7 +1,5 @@
 """The services of a cache node: the coherence protocol, and the backing store behind it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

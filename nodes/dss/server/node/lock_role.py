@@ -1,7 +1,5 @@
 """The services of a lock node: the locks, and the cluster's metadata."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

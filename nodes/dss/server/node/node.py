@@ -1,7 +1,5 @@
 """What every node has, whatever its role: peer links, an HTTP server, startup and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

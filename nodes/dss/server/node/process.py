@@ -1,7 +1,5 @@
 """Runs one node as a process, for `dss node` and `python -m dss.node`."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """The services of a queue node: the partitions, and this node's copy of the metadata."""
 
-from __future__ import annotations
-
 import logging
 
 from dss.base.errors import ConfigProblem

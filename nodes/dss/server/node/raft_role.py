@@ -1,7 +1,5 @@
 """What lock and queue nodes share: the write-ahead log, the Raft host and their monitors."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import Final

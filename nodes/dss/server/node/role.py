@@ -1,7 +1,5 @@
 """The interface between a node and its role."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

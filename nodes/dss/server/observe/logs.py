@@ -7,8 +7,6 @@ Secrets are redacted: fields whose names suggest a secret, credentials in URLs, 
 session ids.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

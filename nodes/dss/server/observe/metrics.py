@@ -5,8 +5,6 @@ and then only increments an int, with no lock or label lookup. All access happen
 loop's thread. Names and output follow Prometheus' naming practices and exposition format.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import platform

@@ -5,8 +5,6 @@ the requests and the Raft logs have fixed shares. A service compares an estimate
 the rest, and `Resources.headroom` catches what no estimate covers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -4,8 +4,6 @@ Requests only update the Prometheus metrics. A timer reads those metrics once pe
 their increase in a ring buffer.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Keys are ECDSA P-256, which every TLS client supports and which makes handshakes
 does no I/O.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Builds the TLS contexts with which a node presents its certificate and verifies its peers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl

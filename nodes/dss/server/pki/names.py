@@ -1,7 +1,5 @@
 """Decides which host and which role a certificate identifies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Final

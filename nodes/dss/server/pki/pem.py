@@ -1,7 +1,5 @@
 """Parses and formats PEM certificates and keys. No I/O."""
 
-from __future__ import annotations
-
 import base64
 import re
 import textwrap

@@ -5,8 +5,6 @@ module itself checks only the names and the dates, and explains OpenSSL's errors
 here lets the caller choose the time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import ssl

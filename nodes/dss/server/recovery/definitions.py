@@ -1,7 +1,5 @@
 """Completes outdated or lost metadata with the queues that the partitions know."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 

@@ -6,8 +6,6 @@ because it records which nodes may rejoin. After a rollback of the data, every g
 which raises its fencing tokens.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """What a surviving node reports about its data directory. A report is one line of JSON."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

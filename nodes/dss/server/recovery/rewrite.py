@@ -4,8 +4,6 @@ The new contents are built in a staging directory, and one rename commits them. 
 places with the old contents, which remain as a complete data directory.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Reads a data directory without changing it."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from pathlib import Path

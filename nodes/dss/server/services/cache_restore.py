@@ -9,8 +9,6 @@ restart nor a restore onto a replaced disk revives a deleted key. A cluster with
 no table. There, only the lock node that bootstrapped the cluster sends the values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -12,8 +12,6 @@ After `dss recover`, lock and queue nodes connect only if they list the same rec
 node adopts its peers' list. A node with data that was left out of a recovery stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -3,8 +3,6 @@
 Prometheus does not discover a pod without an address, so only the pod's peers can report it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dss.server.config.nodes import NodeConfig

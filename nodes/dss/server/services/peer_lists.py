@@ -5,8 +5,6 @@ metadata defines membership instead. The lock and queue peer lists are reloaded 
 removed nodes, so that clients are not directed to nodes that have been shut down permanently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -8,8 +8,6 @@ An editor may truncate or remove a file before it writes the new content. A file
 emptied only after it has been empty or missing in EMPTY_POLLS consecutive polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """What an administrator can do about a data directory that a node cannot use."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _REPLACE: Final = (

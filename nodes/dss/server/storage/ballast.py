@@ -5,8 +5,6 @@ must be able to store that snapshot. A spare WAL segment does not guarantee the 
 can use it up before the node notices that another program has filled the disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The cache values of a backup, and the copy of them that a restore leaves on each lock node."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

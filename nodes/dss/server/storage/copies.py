@@ -7,8 +7,6 @@ deleted between the passes. And `rsync` skips a file that looks unchanged
 Leftover segments are handled in recovery.py, and leftover payload files in payloads.py.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Measures how long the syncs of a node's disk take, even while the node is idle or blocked."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

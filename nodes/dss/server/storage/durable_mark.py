@@ -9,8 +9,6 @@ still holds an older but valid position. The WAL is durable at least up to the p
 with a valid checksum, so recovery uses the largest such position.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

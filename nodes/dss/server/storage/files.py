@@ -8,8 +8,6 @@ removal of a file is durable after `sync_dir`; and an open File survives a renam
 On Windows only `dss backup` uses this module, from one thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

@@ -5,8 +5,6 @@ maintain the metadata with the same code. Recovery can therefore compare each ch
 field, with the result of replaying the older segments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -8,8 +8,6 @@ The incarnation is a random 128-bit id that is generated with the directory. Raf
 include it, so that a node whose disk was lost or replaced is not mistaken for the original voter.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

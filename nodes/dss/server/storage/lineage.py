@@ -3,8 +3,6 @@
 Earlier releases ignore the file. If it is missing, the log's copy supplies the starts.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encodes and validates a backup's `manifest.json` (docs/internals/disk-format.md)."""
 
-from __future__ import annotations
-
 import hashlib
 from datetime import datetime
 from typing import Annotated, Final

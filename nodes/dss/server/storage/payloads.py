@@ -9,8 +9,6 @@ A file is written under a temporary name, synced and renamed, like a snapshot. A
 `write`, `read_pages`, `verify` and `remove` may run in several threads at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import struct

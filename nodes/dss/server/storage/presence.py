@@ -3,8 +3,6 @@
 Writes and syncs on an open file keep succeeding after that, but the next start would not find them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -11,8 +11,6 @@ breaks the chain.
 A length of zero marks the end of the records (docs/internals/disk-format.md).
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import struct

@@ -12,8 +12,6 @@ segment, and accepts the result only if no group needs an entry from before that
 docs/internals/disk-format.md explains why these rules are safe.
 """
 
-from __future__ import annotations
-
 import logging
 from itertools import pairwise
 from typing import Any, Final, NoReturn

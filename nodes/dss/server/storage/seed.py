@@ -4,8 +4,6 @@ The node keeps the seed until it has bootstrapped its Raft groups from it. A see
 and does not make the node a member of any group (consensus/seeding.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

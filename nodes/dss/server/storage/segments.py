@@ -4,8 +4,6 @@ The preamble is a header followed by one checkpoint record per Raft group, which
 term, vote and log metadata.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ describes the format.
 `save` may run in another thread concurrently with the other methods.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Sequence

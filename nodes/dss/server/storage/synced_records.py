@@ -14,8 +14,6 @@ forge a SYNCED record inside its own data, because it does not know the key. The
 segment 1, which always starts with the same records.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -9,8 +9,6 @@ thread buffers records (`append`, `save_state`, …), but not during `prepare_wr
 `reclaim` or `close`. `prepare` may run in another thread at any time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn

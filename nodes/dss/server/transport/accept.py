@@ -8,8 +8,6 @@ With a TLS context, the listener serves TLS and plaintext on one port, and tells
 first byte. The protocol decides whether to refuse plaintext.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

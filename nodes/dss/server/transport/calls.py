@@ -1,7 +1,5 @@
 """Tracks calls to other nodes until they return, time out or lose their connection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The three files are accepted together or not at all. Each error names one file and one problem.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Resolves a peer's host name and opens a TCP connection to it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

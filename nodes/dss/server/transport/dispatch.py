@@ -1,7 +1,5 @@
 """Passes the messages that arrive from peers to the handlers that the services have registered."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final

@@ -18,8 +18,6 @@ level from its Welcome, because such a dialer could not verify the proof if they
 This module does no I/O: it consumes and produces bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

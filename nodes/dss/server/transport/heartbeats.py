@@ -8,8 +8,6 @@ Packets cost an idle cluster more than their contents. Within a role, a heartbea
 the packet of another message. Other roles get every second one, unless the problems have changed.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

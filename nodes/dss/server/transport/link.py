@@ -6,8 +6,6 @@ half-open connections through TCP keepalive and TCP_USER_TIMEOUT, so this layer 
 empty frame is the last one on a connection that has been renewed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import socket

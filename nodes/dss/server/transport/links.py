@@ -7,8 +7,6 @@ link appears, the node with the lower id dials as a fallback.
 heartbeats.py detects a peer that is connected but frozen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

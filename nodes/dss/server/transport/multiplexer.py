@@ -17,8 +17,6 @@ Raft tolerates any order. In particular, a heartbeat may overtake entries, becau
 covers only those that the follower has acknowledged.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 With the role in its certificate, this keeps a cache node's key from being used as a lock node's.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _FOR_ALL: Final = frozenset(

@@ -3,8 +3,6 @@
 `links.py` implements it over TCP. Tests and the simulator provide their own implementations.
 """
 
-from __future__ import annotations
-
 from asyncio import Future
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol

@@ -4,8 +4,6 @@ Every node responds to an echo immediately. A node can also probe others on requ
 caller distinguish a dead node from one that only the caller cannot reach.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

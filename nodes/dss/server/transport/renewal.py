@@ -9,8 +9,6 @@ Only the node with the higher id dials a renewal, so that two renewals never cro
 requests one.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Typed calls between nodes. A `Method` declares one RPC for both its callers and its handler."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """A node's TLS state: its mode and current certificates, which all listeners and dialers share."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

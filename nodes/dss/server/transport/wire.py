@@ -7,8 +7,6 @@ go last, for compatibility with older releases.
 A frame can instead hold one msgpack map, a Credit or a Fragment, for multiplexer.py.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A test fixture for one DSSBackup, which also simulates the Job and CronJob controllers."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

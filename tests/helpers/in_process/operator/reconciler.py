@@ -1,7 +1,5 @@
 """A test fixture that runs one operator against the fake API, a fake clock and fake nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime

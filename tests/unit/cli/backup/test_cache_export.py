@@ -1,7 +1,5 @@
 """How `dss backup` downloads cache values from slow, failing and older nodes."""
 
-from __future__ import annotations
-
 import json
 import time
 from itertools import product

@@ -1,7 +1,5 @@
 """How `dss backup` downloads a partition's payloads when nodes fail or respond wrongly."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.base.errors import EXIT_TRY_AGAIN

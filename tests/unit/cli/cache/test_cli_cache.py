@@ -1,7 +1,5 @@
 """Cache failover in `dss status`, and batches and charsets in `dss cache`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

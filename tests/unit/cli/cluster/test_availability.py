@@ -1,7 +1,5 @@
 """What `dss status` derives from the reports of nodes that all respond."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Feature levels in `dss status` and `dss members list`."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`dss members list` and `dss members replace` for lock nodes."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

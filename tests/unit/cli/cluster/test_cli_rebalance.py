@@ -1,7 +1,5 @@
 """`dss members` for queue nodes, against a fake node: the plan, progress and exit codes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Any

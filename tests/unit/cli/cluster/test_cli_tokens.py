@@ -1,7 +1,5 @@
 """`dss tokens create` makes tokens that a node accepts, and never damages the token file."""
 
-from __future__ import annotations
-
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor

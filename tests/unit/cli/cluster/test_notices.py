@@ -1,7 +1,5 @@
 """What `dss status` mentions without failing: overload, dead letters and unserved queues."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The command line's HTTP client: unknown outcomes and unknown routes."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """What reaches a terminal or a pipe from errors, raw values, progress lines and child processes."""
 
-from __future__ import annotations
-
 import io
 import logging
 import sys

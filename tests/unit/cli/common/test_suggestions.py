@@ -1,7 +1,5 @@
 """Text encodings of arguments and output, and the commands that hints suggest."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

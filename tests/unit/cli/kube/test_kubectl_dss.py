@@ -1,7 +1,5 @@
 """`kubectl dss` with a fake kubectl. The tests in tests/kube/e2e use the real one."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`kubectl dss ui` as a process, with a fake kubectl whose port-forward serves the pod's name."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

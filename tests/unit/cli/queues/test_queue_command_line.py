@@ -1,7 +1,5 @@
 """`dss queue` against real HTTP servers: sending, settings, and operations by message id."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """`dss queue` and `dss ring` against three real queue nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The input of `dss queue send`: file encodings, exact numbers, and text that is not JSON."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import io

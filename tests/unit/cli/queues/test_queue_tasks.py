@@ -1,7 +1,5 @@
 """`dss queue` shows, searches and cancels tasks, and asks before it deletes messages."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

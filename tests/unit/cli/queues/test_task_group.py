@@ -1,7 +1,5 @@
 """`dss task` against queue nodes in this process, and against scripted ones."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """`dss worker --reload` without a worker: its arguments, and which changes count."""
 
-from __future__ import annotations
-
 import os
 import py_compile
 import shutil

@@ -1,7 +1,5 @@
 """`get_many` when a node refuses the whole batch or some of its keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.client.cache.cache import SINGLE_READS_MAX, Cache

@@ -1,7 +1,5 @@
 """The `cached` decorator, which stores a function's results in the cache."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import pickle

@@ -1,7 +1,5 @@
 """Timeouts, retries and the circuit breaker of the cache client during an outage."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """pydantic models as cached values."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The SDK's cache against real nodes, over the stream and over HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

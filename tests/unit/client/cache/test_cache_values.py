@@ -1,7 +1,5 @@
 """Encoding and decoding of cached values (client/cache/values.py)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import date
 from enum import Enum

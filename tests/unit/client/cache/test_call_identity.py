@@ -1,7 +1,5 @@
 """Calls of a `@cached` function that differ never share a result, although they may share a key."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable

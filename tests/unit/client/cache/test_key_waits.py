@@ -1,7 +1,5 @@
 """`wait_for` and `wait_for_any` against real cache nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`cache_none`, `stale_if_error` and the module-level `cached`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from datetime import timedelta

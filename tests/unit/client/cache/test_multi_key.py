@@ -1,7 +1,5 @@
 """`put_many` and `delete_many` batch their keys and handle each key's result separately."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The near cache, against two real nodes: reads are served in-process and are never stale."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

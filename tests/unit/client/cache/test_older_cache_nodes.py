@@ -1,7 +1,5 @@
 """The cache client against nodes of an older release that lack some operations."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

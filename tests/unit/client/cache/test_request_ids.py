@@ -1,7 +1,5 @@
 """`incr` and `add` when a response is lost, against real cache nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

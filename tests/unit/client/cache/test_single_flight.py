@@ -1,7 +1,5 @@
 """`get_or_load` loads once per cluster, and never stores a stale value after a write."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

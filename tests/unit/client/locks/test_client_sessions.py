@@ -1,7 +1,5 @@
 """Lock sessions: sequence numbers of unsent commands, and checks after a reconnect."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

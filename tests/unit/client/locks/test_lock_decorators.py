@@ -1,7 +1,5 @@
 """A lock handle as a decorator, and timedelta as a duration, in both clients."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

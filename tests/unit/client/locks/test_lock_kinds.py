@@ -1,7 +1,5 @@
 """The SDK's lock types, guards and retries, against the real lock state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

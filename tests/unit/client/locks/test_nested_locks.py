@@ -1,7 +1,5 @@
 """Re-entering a read lock or semaphore raises DeadlockError only if the wait could never end."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import warnings

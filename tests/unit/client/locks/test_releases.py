@@ -1,7 +1,5 @@
 """A release completes even if its caller is cancelled, and reports a lock that was lost."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

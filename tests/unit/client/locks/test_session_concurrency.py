@@ -1,7 +1,5 @@
 """One session with many concurrent locks and long waits, against the real lock state machine."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The keepalives and deadlines of a session and its held locks, on a scripted channel."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import create_task, sleep
 from contextlib import suppress

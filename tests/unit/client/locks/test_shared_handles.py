@@ -1,7 +1,5 @@
 """A lock handle that is shared by many tasks or threads, and which hold each exit releases."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -1,7 +1,5 @@
 """Long waits and deadlock detection, against the real lock state machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

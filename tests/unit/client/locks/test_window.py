@@ -1,7 +1,5 @@
 """The client's window of sequence numbers, and its limit on concurrent waits."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

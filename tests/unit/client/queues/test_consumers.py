@@ -1,7 +1,5 @@
 """`queue.consume()` against three real queue nodes: messages are settled however the loop ends."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

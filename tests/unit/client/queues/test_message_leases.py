@@ -1,7 +1,5 @@
 """When a consumer extends, trusts and gives up the leases of its messages."""
 
-from __future__ import annotations
-
 from asyncio import all_tasks, create_task, sleep
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """The queue client against nodes of an older release that lack some operations."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.base.errors import Conflict, Invalid

@@ -1,7 +1,5 @@
 """Retries of queue requests whose outcome is unknown, for single messages and for batches."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """`client.queue(…)` against three real queue nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta

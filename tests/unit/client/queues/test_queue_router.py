@@ -1,7 +1,5 @@
 """The SDK sends a queue's requests to the node that leads the queue's partition."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The `key` and `unique_id` options of Celery and Dramatiq accept any value."""
 
-from __future__ import annotations
-
 from dss.base.limits import DEDUP_ID_CHARS_MAX
 from dss.client.queues.task_options import id_text
 

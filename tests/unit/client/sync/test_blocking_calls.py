@@ -1,7 +1,5 @@
 """The blocking client keeps the caller's code off its I/O thread, and no call hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

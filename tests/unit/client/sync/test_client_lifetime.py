@@ -1,7 +1,5 @@
 """What becomes of a blocking client that the program never closes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

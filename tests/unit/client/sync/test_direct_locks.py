@@ -1,7 +1,5 @@
 """The blocking client acquires and releases in the calling thread, with the same guarantees."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """The blocking client sends simple requests from the calling thread, with the same guarantees."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Validation of a client's bearer token, and the servers that it may be sent to."""
 
-from __future__ import annotations
-
 import asyncio
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread

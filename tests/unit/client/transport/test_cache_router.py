@@ -1,7 +1,5 @@
 """The cache router on simulated streams: requests for one key are executed in call order."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Retries and the HTTP fallback of a channel (client/transport/channel.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which nodes a refused cache request visits."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The health policy (client/transport/health.py), against fake nodes and on the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

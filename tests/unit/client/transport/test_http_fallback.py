@@ -1,7 +1,5 @@
 """The SDK's HTTP fallback, in which lock commands also have sequence numbers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Behind a proxy: a write with an unknown outcome is not resent, and the stream comes back."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

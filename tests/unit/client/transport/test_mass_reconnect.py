@@ -1,7 +1,5 @@
 """A reconnecting client adds little load, because all clients of a node reconnect together."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The backoff, time limits and outcomes of retried requests, on scripted transports."""
 
-from __future__ import annotations
-
 import math
 from asyncio import sleep
 from unittest.mock import AsyncMock, Mock

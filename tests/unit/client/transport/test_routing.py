@@ -1,7 +1,5 @@
 """The rules of the lock and queue routing policies. test_detours.py covers the cache's."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

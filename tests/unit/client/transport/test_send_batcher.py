@@ -1,7 +1,5 @@
 """Concurrent sends are batched into one request, with the same results as separate sends."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

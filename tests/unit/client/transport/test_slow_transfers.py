@@ -1,7 +1,5 @@
 """A transfer that outlasts every liveness timeout completes in one attempt while its bytes move."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """client/transport/stream.py against a real WebSocket server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

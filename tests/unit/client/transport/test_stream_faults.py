@@ -1,7 +1,5 @@
 """client/transport/stream.py against servers that respond late, incorrectly, or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

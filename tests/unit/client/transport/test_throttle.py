@@ -1,7 +1,5 @@
 """A client's backoff from a node that sheds every request beyond ten at once."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Generated types and values arrive equal, with the same classes and the same set fields."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections import deque

@@ -1,7 +1,5 @@
 """Cron expressions across daylight saving time, and the validation of schedules."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """An exception group counts as its members, however they are nested and ordered."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

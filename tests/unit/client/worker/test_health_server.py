@@ -1,7 +1,5 @@
 """A worker's health endpoint and `dss worker-health`: addresses, bounds and bad requests."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack, closing, suppress
 

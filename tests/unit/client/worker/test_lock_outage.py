@@ -1,7 +1,5 @@
 """Workers start on an existing queue while the lock nodes are unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

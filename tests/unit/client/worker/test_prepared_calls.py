@@ -1,7 +1,5 @@
 """`Task.prepare` and `Worker.send_many`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

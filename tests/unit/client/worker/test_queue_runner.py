@@ -1,7 +1,5 @@
 """A worker's results, reports, slots and shutdown, on a scripted queue and cache."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import Event, all_tasks, create_task, sleep
 from concurrent.futures import CancelledError

@@ -1,7 +1,5 @@
 """A task that old workers have deferred starts as soon as a worker that knows it is free."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import pytest

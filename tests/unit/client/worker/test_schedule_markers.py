@@ -1,7 +1,5 @@
 """Which runs a scheduler sends, and what it records in the schedule's marker."""
 
-from __future__ import annotations
-
 import json
 import time
 from asyncio import all_tasks, sleep

@@ -1,7 +1,5 @@
 """How a worker's parent process extends and settles the messages of its children."""
 
-from __future__ import annotations
-
 import time
 from asyncio import sleep
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """`Snooze`, and a worker's use of a rate limit, also on nodes that lack refunds and pauses."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import pickle

@@ -1,7 +1,5 @@
 """How a worker's parent restarts, stops and kills its children. No process is forked."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import signal

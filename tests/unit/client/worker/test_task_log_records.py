@@ -1,7 +1,5 @@
 """Every log record about a task names it, in its text and as attributes."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import json

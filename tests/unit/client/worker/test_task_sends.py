@@ -1,7 +1,5 @@
 """Sending tasks: from threads, with options, and with converted arguments."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from concurrent.futures import ThreadPoolExecutor

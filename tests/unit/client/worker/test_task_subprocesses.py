@@ -1,7 +1,5 @@
 """Stopping an attempt ends its subprocesses, and spares those of other tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The thread pool in which a worker runs blocking tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from functools import partial

@@ -1,7 +1,5 @@
 """The warnings about a queue that no task declares."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

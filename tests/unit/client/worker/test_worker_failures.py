@@ -1,7 +1,5 @@
 """No task is lost, stuck or dead-lettered without cause: crashes, deploys and stops."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Hooks around tasks and processes, and the exceptions with which a task controls its retries."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`Worker.lifespan`, and the client that a worker finds when it has none."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """One worker on several queues."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

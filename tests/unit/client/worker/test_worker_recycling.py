@@ -1,7 +1,5 @@
 """The limits after which a worker's child process is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dss.client import Worker

@@ -1,7 +1,5 @@
 """Workers against three real queue nodes: running tasks, retries, dead letters and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

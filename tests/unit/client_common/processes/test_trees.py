@@ -1,7 +1,5 @@
 """A stop leaves no process of a tree, whatever its shape."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

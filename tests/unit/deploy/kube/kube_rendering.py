@@ -1,7 +1,5 @@
 """Render a DSSCluster from a spec, and pick parts of the result."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.deploy.crd import cluster_of_resource

@@ -1,7 +1,5 @@
 """The Ingress: routing to each role, controller presets and user annotations."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The ServiceMonitors make Prometheus scrape each node once, with the right labels."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any

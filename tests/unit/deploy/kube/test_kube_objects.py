@@ -1,7 +1,5 @@
 """A cluster's Kubernetes objects: metadata, pods, Services, policies, effects of settings."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Pod templates, per-component storage, Services and the switches for policies, as rendered."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 

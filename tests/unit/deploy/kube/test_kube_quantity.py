@@ -1,7 +1,5 @@
 """Quantities are rendered in the API server's canonical form."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.deploy.kube.quantity import canonical

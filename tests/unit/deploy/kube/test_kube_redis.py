@@ -1,7 +1,5 @@
 """The operator-managed Redis."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.deploy.kube import ClusterRef, render_objects

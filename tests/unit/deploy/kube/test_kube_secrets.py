@@ -1,7 +1,5 @@
 """A cluster's Secrets: existing values are kept, and only needed ones are generated."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -5,8 +5,6 @@ for an hour, `0+5x60` rises by 5 a minute, and `stale` ends a series. Every case
 rules for one cluster, and against the Helm chart's rules with a second, healthy cluster.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

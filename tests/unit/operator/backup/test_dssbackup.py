@@ -1,7 +1,5 @@
 """DSSBackups against the fake API: Jobs, CronJobs and the resulting status."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

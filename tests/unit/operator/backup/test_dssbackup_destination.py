@@ -1,7 +1,5 @@
 """A DSSBackup is ready only if its pod can start, and says whether its volume is retained."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """DSSBackups with sidecars, with failing retention, and after being recreated or restored."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """The observed state of a healthy cluster, which a test changes before it runs a single step."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import msgspec

@@ -1,7 +1,5 @@
 """Members that come up with an empty disk are replaced one at a time, and only when it is safe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

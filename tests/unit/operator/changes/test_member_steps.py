@@ -1,7 +1,5 @@
 """Single steps of scaling, member replacement and rolling restarts."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

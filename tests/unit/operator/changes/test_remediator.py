@@ -1,7 +1,5 @@
 """The operator stores each remediation action first, never repeats it, and checks its target."""
 
-from __future__ import annotations
-
 import copy
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """`spec.restoreFrom` over the fake API."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """Rolling restarts take down one member at a time, whatever else happens meanwhile."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Each condition under which the operator deletes a volume, on a lost machine or of Redis."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """The thin client: paths, retries, pages, preconditions, kill points."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Leader election: at most one operator replica holds the Lease at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Two operators watch the same DSSCluster: one manages it, and the other ignores it."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss_operator.observe.ownership import Ownership

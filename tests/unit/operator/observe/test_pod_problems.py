@@ -1,7 +1,5 @@
 """The status explains why pods are missing or unready, and spec mistakes can be corrected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What counts as a difference between declared and live objects, as a table."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

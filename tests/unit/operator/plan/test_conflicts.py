@@ -1,7 +1,5 @@
 """Edits by other field managers are reverted once, and reported as conflicts if they recur."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

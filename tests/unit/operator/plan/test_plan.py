@@ -1,7 +1,5 @@
 """A table of cases for plan(desired, observed), and the last-applied state of StatefulSets."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

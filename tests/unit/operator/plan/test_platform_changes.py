@@ -1,7 +1,5 @@
 """The operator tolerates admission webhooks, and rolls out or refuses pod overrides."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

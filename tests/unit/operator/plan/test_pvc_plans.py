@@ -1,7 +1,5 @@
 """Which PVCs the operator discards, relabels and resizes."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.deploy.kube.names import CLAIMED, INSTANCE_LABEL

@@ -1,7 +1,5 @@
 """The status: conditions and members, Events only on transitions, and rate-limited writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any

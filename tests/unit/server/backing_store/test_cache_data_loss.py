@@ -1,7 +1,5 @@
 """Data loss in a real backing store: lost values are missing, and no stale value is read."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

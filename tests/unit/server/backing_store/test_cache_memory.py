@@ -1,7 +1,5 @@
 """The contract of `backing_store.ports`, tested against real SQLite, Redis and Valkey."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sqlite3

@@ -1,7 +1,5 @@
 """Batches of a real backing store: their results, their size, and what goes first."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A mock of STS and S3 on 127.0.0.1. S3 accepts only the credentials that STS issued last."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Sample state machines for the backup tests."""
 
-from __future__ import annotations
-
 from dss.base.levels import BACKUP_MARKS_LEVEL
 from dss.server.core.locks.commands import Acquire, SessionCreate
 from dss.server.core.locks.machine import LockMachine

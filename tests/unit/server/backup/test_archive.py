@@ -1,7 +1,5 @@
 """Backups in a folder and on a real S3 server: written, checked, pruned."""
 
-from __future__ import annotations
-
 import json
 import secrets
 

@@ -1,7 +1,5 @@
 """`dss backup` and `dss restore` from end to end, with a scripted node."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

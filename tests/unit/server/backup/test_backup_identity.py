@@ -1,7 +1,5 @@
 """`dss backup`, `dss restore` and the backup Job with temporary credentials, on a mock of AWS."""
 
-from __future__ import annotations
-
 import json
 import os
 

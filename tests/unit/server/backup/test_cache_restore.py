@@ -1,7 +1,5 @@
 """The way of cache values into a backup, and from a restored lock node back into the cache."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Copying a backup from the pod that mounts its PVC to a node's volume."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

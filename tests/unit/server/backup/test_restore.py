@@ -1,7 +1,5 @@
 """Restoring a backup into the initial state of the Raft groups, including crashes midway."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Backups on a real S3 server whose certificate comes from a private CA."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

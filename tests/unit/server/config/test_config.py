@@ -1,7 +1,5 @@
 """Each invalid setting yields one line with the variable, position, expectation and example."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `.env` parser: Compose's rules, with line numbers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The peer-list reader against the standard decoder, on damaged texts."""
 
-from __future__ import annotations
-
 import json
 import random
 

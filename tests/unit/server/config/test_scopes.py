@@ -1,7 +1,5 @@
 """Which actions and names a scope allows, and when one scope includes another."""
 
-from __future__ import annotations
-
 from dss.server.config.scopes import ACTIONS, Rule, Scope
 
 

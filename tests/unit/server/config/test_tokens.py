@@ -1,7 +1,5 @@
 """AUTH_TOKENS is parsed strictly; errors have positions and never contain a token."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from hashlib import sha256

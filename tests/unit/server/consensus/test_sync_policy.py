@@ -1,7 +1,5 @@
 """When fdatasync runs inline, and when in a thread."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.server.consensus.sync_policy import SYNC_WINDOW, THREADED_WINDOWS, SyncPolicy

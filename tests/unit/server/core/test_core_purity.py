@@ -6,8 +6,6 @@ as `asyncio` and `time` (also inside functions), iteration over sets (membership
 and `hash()`, which differs between processes.
 """
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A Raft engine for tests, whose background snapshot jobs run only when the test runs them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The caller is notified when another leader's entry overwrites its configuration change."""
 
-from __future__ import annotations
-
 from snapshotter_loop import GROUP, Loop
 
 from dss.server.core.raft.messages import (

@@ -1,7 +1,5 @@
 """Every machine snapshots its feature level, and keeps its old format at the base level."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Snapshots in the engine: encoding and installing off the event loop, transfer and retention."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

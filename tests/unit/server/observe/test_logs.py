@@ -1,7 +1,5 @@
 """Tests structured logging: the text and JSON formats, and the redaction of secrets."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests the metrics registry through the output of a Prometheus scrape."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """The memory limit under each cgroup layout, and the samples of memory and disk."""
 
-from __future__ import annotations
-
 import mmap
 import os
 

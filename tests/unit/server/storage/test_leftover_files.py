@@ -4,8 +4,6 @@ That is what a second pass of `rsync` without `--delete` produces. The first pas
 file while the node was writing it, or may have been interrupted.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from random import Random
 

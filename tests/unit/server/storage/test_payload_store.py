@@ -1,7 +1,5 @@
 """The payload file format, and the store that writes, finds and deletes those files."""
 
-from __future__ import annotations
-
 import errno
 import os
 

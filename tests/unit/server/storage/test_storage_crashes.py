@@ -1,7 +1,5 @@
 """Crashes the WAL at every point, and checks that recovery keeps exactly the valid synced data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """OsFiles and SimFiles behave the same without faults, and SimFiles follows its fault model."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import importlib.util

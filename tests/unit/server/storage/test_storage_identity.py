@@ -1,7 +1,5 @@
 """Tests the data directory's ownership check, its lock and its incarnation."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The WAL under a real process that is killed, and under real threads."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """WAL recovery truncates a torn tail, refuses other damage, and never loses or revives a record."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests RESET records, which clear a group that the node has left but keep its term and vote."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

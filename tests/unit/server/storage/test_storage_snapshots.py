@@ -1,7 +1,5 @@
 """Tests that snapshots are written atomically, and are verified on every read."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Tests the WAL's round trips, segment rolling, reclaiming and reuse, and I/O error handling."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

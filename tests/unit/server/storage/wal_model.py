@@ -5,8 +5,6 @@ exactly the state after some prefix of the records, and that prefix must include
 record.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

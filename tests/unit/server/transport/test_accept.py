@@ -1,7 +1,5 @@
 """Tests the TCP listener that applies backpressure."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

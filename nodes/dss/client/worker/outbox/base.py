@@ -1,7 +1,5 @@
 """What the outboxes of all integrations share: writing rows, and reading single ones."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final

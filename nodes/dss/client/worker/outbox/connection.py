@@ -7,8 +7,6 @@ A driver can take long to give up a statement, or to disconnect from a frozen se
 run in tasks of their own, for which a caller waits only for a limited time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, TypeVar

@@ -1,7 +1,5 @@
 """What an integration provides to the outbox: a description of its database, and links to it."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Any, Literal, NamedTuple, Protocol

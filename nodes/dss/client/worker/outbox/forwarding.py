@@ -5,8 +5,6 @@ all wait, so that none overtakes another. A row that the queue refuses waits alo
 No row is ever given up because of a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

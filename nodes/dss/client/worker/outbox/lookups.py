@@ -5,8 +5,6 @@ Once the row has been deleted, or in a program without the outbox, the queue nod
 id, which is also in a header of the message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ cannot take part polls too, only less often. A standby also reads the table once
 the leader cannot send some rows, or serves another database of the same name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """The format of an outbox's rows: their ids, and the messages that they hold."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import time

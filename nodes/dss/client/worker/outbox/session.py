@@ -1,7 +1,5 @@
 """One session with the database: its settings, its thread, and its notifications."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

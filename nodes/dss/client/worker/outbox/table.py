@@ -8,8 +8,6 @@ The table has these columns, besides those of `Row` and `NewRow`:
 One index, on (state, due_ms, seq), serves the relay. Another one finds an `id`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from itertools import chain

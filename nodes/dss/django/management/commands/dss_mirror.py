@@ -1,7 +1,5 @@
 """`manage.py dss_mirror`: makes the mirror of each `MirroredCache` equal to its primary."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 import warnings

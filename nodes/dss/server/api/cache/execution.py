@@ -8,8 +8,6 @@ the response: `serve` does so for JSON over HTTP, and the stream needs no furthe
 `get` is the hot path, so each transport has its own handler for it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable
 from typing import Any, Final

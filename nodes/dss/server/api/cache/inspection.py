@@ -1,7 +1,5 @@
 """The routes for operators: a node's statistics, a key's coherence state, and backups."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ Unlike the name of a lock or a queue, a key can be any text, including text that
 path.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

@@ -7,8 +7,6 @@ prefix.
 A caller that may not write the keys does not see those that may contain a session id.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

@@ -14,8 +14,6 @@ To invalidate a client's copy of `key`, the node pushes `{event: "near_drop", nu
 `near_gone` request. The coherence rules are in core/mesi/near.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Annotated, Final
 

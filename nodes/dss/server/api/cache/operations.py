@@ -1,7 +1,5 @@
 """The cache operations whose HTTP requests and responses are JSON, such as batches and counters."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Awaitable, Sequence

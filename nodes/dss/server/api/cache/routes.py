@@ -1,7 +1,5 @@
 """Binds the HTTP routes of a cache node to its service."""
 
-from __future__ import annotations
-
 from dss.server.api.cache import inspection, operations, values
 from dss.server.api.cache.stream import stream_route
 from dss.server.api.common.routes import Route

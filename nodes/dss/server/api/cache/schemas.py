@@ -5,8 +5,6 @@ everything is msgpack and values are bytes. Each schema applies to both transpor
 docstring says otherwise.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import lru_cache

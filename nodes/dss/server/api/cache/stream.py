@@ -28,8 +28,6 @@ requests go to the key's home node, which coordinates its reads and writes. A ca
 responses. A `set` without tags or conditions needs no future either.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

@@ -5,8 +5,6 @@ Over HTTP, the value is the raw request or response body, and its version is a s
 key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable
 from typing import Any, Final

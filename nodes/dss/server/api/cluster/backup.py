@@ -1,7 +1,5 @@
 """The routes with which `dss backup` marks the partitions, and reads states and payloads."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

@@ -4,8 +4,6 @@ The console polls this route on every node, so its cost must not depend on the n
 queues or keys.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import datetime

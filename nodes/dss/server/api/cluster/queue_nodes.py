@@ -1,7 +1,5 @@
 """`/v1/queue-nodes`: lists, adds, removes and replaces queue nodes. Served by lock nodes."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

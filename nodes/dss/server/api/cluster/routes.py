@@ -1,7 +1,5 @@
 """The routes that report on the cluster and its Raft groups, and that administer those groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 

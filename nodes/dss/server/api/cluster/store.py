@@ -3,8 +3,6 @@
 They do not depend on the node's readiness, because they are needed most when the store is down.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

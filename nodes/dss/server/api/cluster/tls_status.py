@@ -1,7 +1,5 @@
 """Reports a node's TLS state in `GET /v1/node` and in the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -4,8 +4,6 @@ The lines go to the node's log under the logger `dss.audit`, whatever LOG_LEVEL 
 caller's token, and never contain its value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

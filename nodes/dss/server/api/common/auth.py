@@ -7,8 +7,6 @@ when the tokens do not. `/metrics` names only the queues that its caller may des
 without tokens still rejects cross-origin writes from browsers.
 """
 
-from __future__ import annotations
-
 import hmac
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The caller of a request or stream, as handlers use it for authorization and the audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final, TypeVar

@@ -6,8 +6,6 @@ action for the name in the path. If a route also takes names from its query or b
 must pass the arguments to `Caller.authorize`. A listing must omit the names outside the scope.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ With TLS=require, they are refused. With TLS=allow, their senders are listed, so
 administrator can tell when it is safe to switch to `require`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from itertools import islice

@@ -1,7 +1,5 @@
 """Builds JSON responses and RFC 9457 problem documents, so that all routes report errors alike."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads and validates the bodies, queries and names of requests, in the same way on every route."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ admission, the audit log and `/openapi.json` all read these records. Only the lo
 and the examples are elsewhere, in http_server/reference/, so that a node loads them on demand.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -21,8 +21,6 @@ Close codes:
 Requests start when the admission control allows it (stream_admission.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Passes the requests of one WebSocket through the node's admission control."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache

@@ -6,8 +6,6 @@ ready in the same event loop iteration are sent as one message, which the last p
 sends immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Keeps a node's tokens current: reloads their file, enforces their expiry and reports problems."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -4,8 +4,6 @@ aiohttp's WebSocketResponse is not used, because it would pass every message thr
 task.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from typing import Final

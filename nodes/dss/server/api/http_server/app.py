@@ -5,8 +5,6 @@ built. The wrapper holds the route's access check and latency metrics, so neithe
 request. A catch-all route handles the requests that match no route (404, 405, 421, 422).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

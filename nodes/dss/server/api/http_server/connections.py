@@ -14,8 +14,6 @@ that would keep their connection get 429. Short requests, such as releases and a
 served.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 All URLs are relative, so the console also works behind a proxy that adds a path prefix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 from hashlib import sha256

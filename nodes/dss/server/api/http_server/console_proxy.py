@@ -6,8 +6,6 @@ membership, never from the request. The node adds no credentials: the destinatio
 request by the viewer's own token.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ does so only if a quorum of peers has working disks, which it checks over HTTP, 
 belong to the event loop. See docs/internals/consensus.md#slow-and-stalled-disks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import logging

@@ -14,8 +14,6 @@ the public DNS, and it appears in the request's `Host`. The following names are 
 A node that requires bearer tokens accepts any name, because the malicious page has no token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Final

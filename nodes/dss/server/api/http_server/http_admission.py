@@ -1,7 +1,5 @@
 """Passes HTTP requests through the node's admission control."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Iterable

@@ -4,8 +4,6 @@ The screen acts only while a node sheds load, and only on bytes that are exactly
 Everything else takes the usual path (http_admission.py).
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

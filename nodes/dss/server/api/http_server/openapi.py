@@ -7,8 +7,6 @@ token. The longer descriptions and the examples come from the `reference` packag
 The functions here read source files and import modules, so call them off the event loop.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus

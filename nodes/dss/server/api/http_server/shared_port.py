@@ -7,8 +7,6 @@ advertises that prefix as its URL, so clients need no special support.
 Without a prefix, `/readyz` and `/metrics` cover all nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 

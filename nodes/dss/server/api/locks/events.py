@@ -8,8 +8,6 @@ move to another node.
 Source: WHATWG HTML § Server-sent events.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The schemas of the list items in the responses of the lock routes."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import UNSET, UnsetType
 

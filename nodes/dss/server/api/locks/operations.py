@@ -8,8 +8,6 @@ The stream (stream.py) has no handler for each operation. It passes the commands
 which decodes them with `CLIENT_CODEC`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from hashlib import blake2b
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Binds the HTTP routes of a lock node to its service."""
 
-from __future__ import annotations
-
 from dss.server.api.common.routes import Route
 from dss.server.api.locks import events, operations
 from dss.server.api.locks.stream import stream_route

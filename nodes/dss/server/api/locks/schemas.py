@@ -1,7 +1,5 @@
 """The request and response schemas of the lock routes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeVar
 
 import msgspec

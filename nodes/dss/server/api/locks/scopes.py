@@ -1,7 +1,5 @@
 """Hides the locks outside a token's scope from listings, events, explanations and errors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

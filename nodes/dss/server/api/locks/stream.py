@@ -1,7 +1,5 @@
 """The server side of one client's `locks:stream` WebSocket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The operations that browse a queue's messages, and that list, requeue or delete dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, Any, ClassVar, Final, Literal
 

@@ -6,8 +6,6 @@ the batch failed, or if the messages went to several partitions. A compact `rece
 requires the header `DSS-Receipt-Secrets`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The operations on timed pauses, and on the keys of a queue."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

@@ -6,8 +6,6 @@ without further code. Send, receive and the settlements are the hot path, so eac
 own handlers for them.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The list of queues, with its filter, sort orders and paging."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Annotated, ClassVar, Final, Literal
 

@@ -4,8 +4,6 @@ Over HTTP, a message's JSON body is stored and returned as the exact bytes that 
 `body_base64` carries binary data. The stream's handlers of send and receive are in stream.py.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

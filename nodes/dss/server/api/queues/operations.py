@@ -1,7 +1,5 @@
 """Collects the records of the operations on queues, for the router and the stream."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.api.common.routes import Route

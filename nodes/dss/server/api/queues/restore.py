@@ -1,7 +1,5 @@
 """The route to which `dss queue restore` sends a backup's messages."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

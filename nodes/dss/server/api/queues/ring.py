@@ -4,8 +4,6 @@ The fields for drawing the ring need `?detail=true`, because `dss ring` and `dss
 every field of the plain responses as a column.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache

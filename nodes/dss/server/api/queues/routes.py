@@ -1,7 +1,5 @@
 """Binds the HTTP routes of a queue node to its service."""
 
-from __future__ import annotations
-
 from dss.server.api.common.routes import Route
 from dss.server.api.queues import operations, ring
 from dss.server.api.queues.stream import stream_route

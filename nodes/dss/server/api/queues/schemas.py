@@ -5,8 +5,6 @@ bytes, in the field `body_json` or `body_bytes` (see stream_schemas.py). All oth
 the same on both transports.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The operations that create a queue, read or change its settings, and delete it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final
 

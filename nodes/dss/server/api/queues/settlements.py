@@ -3,8 +3,6 @@
 The stream batches them, so it has its own handlers, in stream.py and stream_settlements.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from typing import Any, Final

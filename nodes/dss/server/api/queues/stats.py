@@ -1,7 +1,5 @@
 """The operations that report on one queue: its consumers, and its current and recent counts."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

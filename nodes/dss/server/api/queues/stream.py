@@ -21,8 +21,6 @@ A client that sends the header `DSS-Leader-Hints` also gets pushes of `{queue, l
 name the node to which it should send the queue's requests. A client may ignore them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Mapping, Sequence

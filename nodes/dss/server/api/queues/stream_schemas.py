@@ -3,8 +3,6 @@
 Everything except the bodies is the same as over HTTP (schemas.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Annotated, Any, Final

@@ -8,8 +8,6 @@ A lone producer has no requests to merge with. Its batch therefore starts at the
 WebSocket message, and gets its response when the log entry is applied, without a task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Final

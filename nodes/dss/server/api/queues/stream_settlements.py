@@ -5,8 +5,6 @@ a command for each, a few hundred consumers would stall a busy node until they l
 takes requests only until its task starts, so merging adds no delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The operations that look up a task by its id, cancel it, run it again, and search the history."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

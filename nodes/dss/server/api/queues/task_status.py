@@ -1,7 +1,5 @@
 """The description of a task's state, which the status, a cancellation and the history share."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The operations that start or cancel a task, and the heartbeat of the worker that runs it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Explains for each peeked message where it runs, or why it does not."""
 
-from __future__ import annotations
-
 from collections import Counter
 from time import monotonic
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The routes that list workers and their running and finished tasks, for one queue or for all."""
 
-from __future__ import annotations
-
 from heapq import nlargest
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Combines consecutive operations on keys into one call of a script (see scripts.py)."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from dss.base import limits

@@ -1,7 +1,5 @@
 """Polls the few INFO fields that DSS uses. The whole reply is about ten times as large."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from redis.exceptions import ResponseError

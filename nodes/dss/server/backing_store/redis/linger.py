@@ -8,8 +8,6 @@ until some of those writers have returned.
 Few writers never linger, and any operation other than a write or a delete starts the batch at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final

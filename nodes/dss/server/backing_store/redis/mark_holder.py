@@ -1,7 +1,5 @@
 """Gives a challenge (challenge.py) access to a Redis server's mark, without checking its owner."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Reads and writes the mark that names a Redis server's installation (see tenancy.py)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -4,8 +4,6 @@ redis-py reads each reply through a task and several coroutines, which takes abo
 cache node's time for one write. This protocol feeds the socket's data straight to hiredis.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

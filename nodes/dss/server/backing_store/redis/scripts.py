@@ -32,8 +32,6 @@ scripts, so that space can be freed. Redis 6 has no flags, so that line is remov
 full Redis 6 refuses everything except reads.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.base.limits import MIB

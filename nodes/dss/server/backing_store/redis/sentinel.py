@@ -1,7 +1,5 @@
 """Finds a Redis primary through Sentinels, and notices their failovers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The address is resolved for every new connection, because it can change after a 
 failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any, Final

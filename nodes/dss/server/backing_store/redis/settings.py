@@ -1,7 +1,5 @@
 """Interprets what Redis reports about itself: its settings and its INFO fields."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -11,8 +11,6 @@ slightly longer Redis TTL, only for garbage collection. The value's real expiry 
 as a time on the Redis server's clock, because the nodes' own clocks may differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import struct

@@ -1,7 +1,5 @@
 """TLS for connections to Redis, configured by the options of a `rediss://` URL."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import time

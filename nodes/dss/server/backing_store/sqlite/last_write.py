@@ -13,8 +13,6 @@ nodes stop too. Earlier releases ignore the record, the note and the table `acqu
 lower a sequence.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import struct

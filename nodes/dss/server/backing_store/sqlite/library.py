@@ -3,8 +3,6 @@
 Source: sqlite.org/lang_upsert.html, sqlite.org/wal.html#walresetbug.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import sqlite3

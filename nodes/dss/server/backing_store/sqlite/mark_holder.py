@@ -1,7 +1,5 @@
 """Gives a challenge (challenge.py) access to a SQLite file's mark, without checking its owner."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable

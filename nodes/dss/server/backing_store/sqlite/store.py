@@ -7,8 +7,6 @@ and returns all results to the event loop in one call.
 Source: sqlite.org/wal.html, sqlite.org/pragma.html#pragma_synchronous.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import queue

@@ -16,8 +16,6 @@ Schema version 1 (`PRAGMA user_version`) has these tables:
 last_write.py adds a table and two names in `meta`.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterable

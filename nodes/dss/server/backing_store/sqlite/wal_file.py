@@ -12,8 +12,6 @@ can produce, because after a crash the file holds acknowledged writes.
 Source: sqlite.org/fileformat.html, sections 1.6 and 4.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -4,8 +4,6 @@ A request is granted immediately, rejected, or added to the wait queue. If the s
 waiting for the lock, the new request supersedes the old one.
 """
 
-from __future__ import annotations
-
 from dss.base.levels import UNNAMED_HOLDS_LEVEL
 from dss.base.limits import LOCKS_MAX, SESSION_HOLDS_MAX
 from dss.server.core.locks import rejections

@@ -10,8 +10,6 @@ within its session; 0 turns deduplication off. `ack` is the highest sequence num
 client has received every result.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec

@@ -7,8 +7,6 @@ are not stored, so a retry executes the command again.
 Source: Ongaro 2014 §6.3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 

@@ -4,8 +4,6 @@ The history is bounded per lock and in total. It is replicated state, so every n
 at the same log entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final

@@ -4,8 +4,6 @@ A key is kept for IDEMPOTENCY_KEEP_MS, measured on the leader's clock as recorde
 It is never evicted early.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from typing import Any

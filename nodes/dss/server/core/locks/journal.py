@@ -5,8 +5,6 @@ retains at least the last EVENTS_MAX events that it has applied since it started
 snapshot.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -24,8 +24,6 @@ Source: Gray & Reuter 1992 ch. 7-8 (lock queues); Burrows 2006 (Chubby: sessions
 Ongaro 2014 §6.3 (exactly once).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop
 from typing import Any, Final

@@ -5,8 +5,6 @@ toward its size limits. Rewording a message that can be stored would therefore m
 different releases diverge. Results with status 429 or 503 are never stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final

@@ -5,8 +5,6 @@ also expire wait queue positions that were reserved for a retry that never came,
 client never confirmed receiving them. Session expiry is in machine.py.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.base.levels import HOLDERS_LEVEL

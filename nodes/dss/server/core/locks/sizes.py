@@ -6,8 +6,6 @@ The estimates decide whether a command is rejected, so they must be the same on 
 cheap to compute (nothing is encoded) and never far below the size in a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

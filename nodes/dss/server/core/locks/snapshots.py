@@ -9,8 +9,6 @@ A snapshot consists of msgpack arrays, with fields identified by position. There
 * Version 3 is written after that. It adds the feature level and the fields of the newer features.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """The replicated lock state: sessions, locks, wait queues, the expiry heap and their invariants."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from heapq import heapify, heappush

@@ -10,8 +10,6 @@ The first unnamed hold has the session's id as its owner, like the session's unn
 additional hold has an owner that is derived from its fencing token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dss.server.core.locks.history import Hold

@@ -4,8 +4,6 @@ Results are plain values that encode as JSON or msgpack, and every list in them 
 are not in the log, so nothing here may modify the replicated state.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache

@@ -20,8 +20,6 @@ becomes the head.
 Source: Holt 1972 (general resource systems), Knapp 1987.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final

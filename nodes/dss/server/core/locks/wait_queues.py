@@ -10,8 +10,6 @@ holds nothing while it waits, and is granted all of the locks in a single log en
 (docs/internals/decisions.md#multi-lock-grants).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

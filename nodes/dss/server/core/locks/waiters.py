@@ -1,7 +1,5 @@
 """Waiters, their order in a wait queue, and queue positions reserved for retries."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

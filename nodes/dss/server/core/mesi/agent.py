@@ -34,8 +34,6 @@ except in two cases: the lease has expired in the meantime, or an Invalidate for
 arrived before the Grant (`voided_by`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Iterable
 from sys import intern

@@ -10,8 +10,6 @@ Delayed and lost messages cause no false alarms. A home forgets a copy only afte
 it or its lease expired, and a lease always expires at the node first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Final

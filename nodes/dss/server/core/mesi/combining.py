@@ -10,8 +10,6 @@ are merged only if their deltas have the same sign, so that no intermediate tota
 unless the final total overflows.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ They test its preconditions, whether it would overflow a counter, and whether no
 releases support it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.core.mesi.effects import Write

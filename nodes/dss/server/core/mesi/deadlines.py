@@ -5,8 +5,6 @@ and removing an item therefore cost the same however many items there are, and a
 no tombstone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from heapq import heappop, heappush
 from typing import Final, Generic, TypeVar

@@ -55,8 +55,6 @@ uncached during a graceful shutdown and while it has no ownership lease (ownersh
 that serves a failed node's keys (failover_home.py) is always uncached.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Final

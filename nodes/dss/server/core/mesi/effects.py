@@ -7,8 +7,6 @@ complete each of them with exactly one StoreRead, StoreWritten or StoreFailed th
 `txn`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

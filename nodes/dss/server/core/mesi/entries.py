@@ -4,8 +4,6 @@ They are each key's directory entry, the key's open transaction, the key's load 
 right to load the value), and the request ids kept for deduplication.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

@@ -7,8 +7,6 @@ A hit only sets a flag, which keeps reads cheap.
 Source: Zhang et al., "SIEVE is Simpler than LRU" (NSDI 2024).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

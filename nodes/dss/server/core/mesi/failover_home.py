@@ -15,8 +15,6 @@ A failover home and this node's own directory share their record of the request 
 peer numbers all its requests from one sequence.
 """
 
-from __future__ import annotations
-
 from dss.server.core.mesi.directory import Directory
 from dss.server.core.mesi.effects import SlotsAcquired, StoreFailed, StoreRead, StoreWritten
 from dss.server.core.mesi.states import State

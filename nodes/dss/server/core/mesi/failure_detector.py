@@ -11,8 +11,6 @@ read is not used. Writes that were already sent wait until another node has take
 because abandoning a write makes its outcome unknown.
 """
 
-from __future__ import annotations
-
 from dss.server.core.mesi.effects import FOREVER_MS
 from dss.server.core.mesi.lines import PendingRequest
 

@@ -37,8 +37,6 @@ If a node of an older release is connected or the handover times out, H simply k
 it exits.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import IntEnum

@@ -5,8 +5,6 @@ first. Clocks drift and are read in whole milliseconds, so the holder shortens t
 margin and the home lengthens it. agent.py explains how the protocol uses the leases.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The data structures of a node's local cache: cache lines, their leases, and pending requests."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -19,8 +19,6 @@ reappear after it.
 The requester's side is in load_requests.py. A request can also just wait for a write (watches.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dss.base import limits

@@ -13,8 +13,6 @@ load the value from its source, but does not store it in the cache.
 A watch (watches.py) is the same request without the read and without a lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

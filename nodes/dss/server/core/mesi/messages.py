@@ -8,8 +8,6 @@ home's transaction id, and `request` is the requester's request id. Messages do 
 sender, because the link has already authenticated the sender's node id and boot id.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -25,8 +25,6 @@ If no client has a near cache, this module costs one comparison per event and pe
 The messages to clients are sent by services/cache/near.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ a key (the node that coordinates access to it), it sends messages to itself. Tho
 delivered within the same call.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, get_args

@@ -1,7 +1,5 @@
 """The name under which the backing store records the owner of a hash slot."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 UNKNOWN_BOOT: Final = "?"

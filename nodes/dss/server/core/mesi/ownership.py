@@ -35,8 +35,6 @@ A peer that has never met this process must still know how long to wait. A lease
 than the default therefore begins only once the lock nodes have recorded its length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dss.server.common import internal_limits

@@ -4,8 +4,6 @@ A peer is *responsive* while it both sends its own OwnershipChecks and responds 
 link that drops one direction counts as failed at both ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -30,8 +30,6 @@ first write's outcome is then not the request's outcome, so it is recorded as UN
 with tags.
 """
 
-from __future__ import annotations
-
 import base64
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence

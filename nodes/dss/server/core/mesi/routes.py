@@ -4,8 +4,6 @@ The table may be out of date without harm. A node that does not serve a key refu
 without effect (`Refuse.should_retry`), and the requester sends it again.
 """
 
-from __future__ import annotations
-
 from dss.server.core.mesi.effects import LinkUp
 from dss.server.core.mesi.owners import UNKNOWN_BOOT
 

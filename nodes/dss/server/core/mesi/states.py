@@ -6,8 +6,6 @@ Source: Nagarajan, Sorin, Hill, Wood, "A Primer on Memory Consistency and Cache 
 ed.), ch. 8 (directory protocols, blocking directory, transient states named `FROM_TO`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final

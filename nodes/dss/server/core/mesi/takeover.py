@@ -31,8 +31,6 @@ have to own the key's slot. A successor that loses a slot starts again at step 1
 If H is alive and finds its slots taken, it rejoins as if it had restarted, with a new boot id.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

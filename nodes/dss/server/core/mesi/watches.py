@@ -10,8 +10,6 @@ watch times out, and when another node may have written the key. The requester e
 itself when it loses its link to the home, or when the key moves to another node (load_requests.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dss.server.common import internal_limits

@@ -1,7 +1,5 @@
 """The commands and values of the metadata Raft group, as structs with validated bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, ClassVar, Literal
 

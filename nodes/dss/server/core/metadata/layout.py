@@ -5,8 +5,6 @@ queues on the same node. The metadata state machine calls this module, so changi
 a new feature level.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import chain

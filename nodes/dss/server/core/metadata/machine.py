@@ -9,8 +9,6 @@ is recorded in `lost_disks`. The node is accepted once an administrator confirms
 disk with `ReplaceDisk`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The command that marks a partition for a backup. See marks.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.core.machine import Result

@@ -5,8 +5,6 @@ a value other than 0 in it. A snapshot compresses each block that has changed. T
 packed form, so the next snapshot reuses it, and its arrays can be freed until it is needed again.
 """
 
-from __future__ import annotations
-
 import sys
 import zlib
 from array import array

@@ -5,8 +5,6 @@ reading at which it would have been empty. A change of the rate therefore change
 however many buckets there are. Log time stops during a failover, so a failover adds no tokens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final

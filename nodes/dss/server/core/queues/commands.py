@@ -6,8 +6,6 @@ stored decoded, with `base64` set.
 Commands are written to the Raft log with their field names, so fields must not be renamed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import repeat
 from typing import Annotated, ClassVar, Final, Literal

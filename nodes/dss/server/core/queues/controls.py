@@ -1,7 +1,5 @@
 """The commands that pause a queue or a key for a time, and that give a key its own settings."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 This runs in `dss backup`, so the stored state has no marks, and a restore needs no further rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import chain
 

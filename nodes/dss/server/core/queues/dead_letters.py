@@ -8,8 +8,6 @@ final failure, and the message keeps its sequence number. In the dead-letter que
 message, and a redrive returns it to its original queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice, takewhile
 from typing import Final

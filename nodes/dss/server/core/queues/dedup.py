@@ -9,8 +9,6 @@ Expired ids are removed in bulk, and not at the same moment on every replica. Th
 agree on what is a duplicate, because a lookup ignores any id that has expired.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator

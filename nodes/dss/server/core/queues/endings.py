@@ -5,8 +5,6 @@ still learn the outcome, so every replica remembers the latest endings. They are
 state: no command reads them, and a snapshot omits them.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The failure details of the messages in one index. Messages that failed alike share one entry."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

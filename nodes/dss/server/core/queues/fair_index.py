@@ -4,8 +4,6 @@ CPU cache misses dominate the cost of such rows. A command therefore visits its 
 order, so that it reads each block once, and updates the keys in a separate pass.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import compress, repeat

@@ -11,8 +11,6 @@ statistics over several log entries. A snapshot stores the order of the candidat
 turns and overrides. The rest is derived from the index, which reports each change of a message.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator, Sequence

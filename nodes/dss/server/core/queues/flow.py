@@ -4,8 +4,6 @@ A limit is replicated state of one partition, so such a queue must have exactly 
 its slots and tokens together. A message that waits holds nothing, so limits cannot deadlock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dss.server.core.queues.buckets import TOKEN, UNLIMITED, Meter

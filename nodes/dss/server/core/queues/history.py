@@ -8,8 +8,6 @@ The history never refuses an entry. The leader trims it with `TrimHistory`, beca
 include the free memory and disk of the replicas, which a state machine cannot know.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heapify, heappop, heapreplace
 from typing import Final

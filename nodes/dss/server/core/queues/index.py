@@ -1,7 +1,5 @@
 """The index of a queue's messages, dead letters or history: one row per message, in blocks."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections import Counter

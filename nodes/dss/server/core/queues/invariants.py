@@ -1,7 +1,5 @@
 """Invariants that each queue of a partition must satisfy after every log entry."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise, product

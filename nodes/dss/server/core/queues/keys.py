@@ -1,7 +1,5 @@
 """The per-key FIFO order of an ordered queue. It is derived from the index, and is not stored."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A partition writes them below feature level 4, so that older releases can read its snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Final
 

@@ -19,8 +19,6 @@ The command handlers are in the modules of the base classes.
 Choosing a partition, long polling and reading spilled payloads belong to the queue service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final

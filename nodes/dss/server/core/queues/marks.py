@@ -15,8 +15,6 @@ message is older than the seal, and it has either not ended or is pinned, so the
 Marks are replicated, so they survive a failover. A mark expires unless its backup renews it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The keys of a fair queue that are paused, or have limits of their own."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

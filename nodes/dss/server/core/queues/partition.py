@@ -4,8 +4,6 @@ The command handlers are mixins on top of `Partition`, in sends.py, restores.py,
 settlements.py, controls.py, backups.py and dead_letters.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Every partition knows every queue, but most queues use only one partition. Until
 a queue therefore shares one set of empty tables with all others, which nothing may write to.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

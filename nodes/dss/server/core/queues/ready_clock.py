@@ -10,8 +10,6 @@ plus CHECKPOINT_MS. It is not replicated: after a restore from a snapshot, the m
 ready already count from when they were sent.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.core.queues.index import MessageIndex

@@ -11,8 +11,6 @@ Below that level, and for a receive that a node of an older release has forwarde
 number is the message's delivery count, which anyone who may peek can read.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Annotated, Final

@@ -1,7 +1,5 @@
 """The receive command, which leases messages by priority and then in FIFO or fair order."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, count, repeat

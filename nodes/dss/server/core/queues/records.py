@@ -1,7 +1,5 @@
 """What a partition knows about a message without reading its payload."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -6,8 +6,6 @@ therefore has a *credit* of up to one token. Whenever a bucket is used, the olde
 until they all fit into the bucket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

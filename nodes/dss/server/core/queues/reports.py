@@ -1,7 +1,5 @@
 """What a consumer can report about a failed attempt, besides its reason."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -5,8 +5,6 @@ position that it has seen, and skips everything up to it. Unlike a `dedup_id`, t
 expire, and takes no memory per message.
 """
 
-from __future__ import annotations
-
 from heapq import merge
 from itertools import groupby
 from operator import attrgetter

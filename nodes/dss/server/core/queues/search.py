@@ -1,7 +1,5 @@
 """Searching a queue's messages or dead letters in steps of bounded effort. Nothing is changed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Sequence
 from itertools import compress, islice

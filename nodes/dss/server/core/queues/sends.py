@@ -1,7 +1,5 @@
 """The commands that add messages to a partition, and those that withdraw or purge them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice, repeat
 from operator import attrgetter

@@ -9,8 +9,6 @@ prefetched, or the response may have been lost. A consumer can therefore take a 
 and report the start with `Extend.started`. If the lease expires before that, it is not an attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

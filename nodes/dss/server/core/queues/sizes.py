@@ -5,8 +5,6 @@ change between releases. tests/unit/server/core/queues/test_queue_memory.py comp
 with what CPython allocates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 from sys import getsizeof

@@ -4,8 +4,6 @@ A snapshot does not name the payload files, because they differ between replicas
 sequence number up to which payloads are in files.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice

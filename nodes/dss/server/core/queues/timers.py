@@ -5,8 +5,6 @@ message, so a timer costs no extra memory. An entry is only a lower bound of its
 Cancelling a timer therefore needs no heap operation: an entry is corrected when it reaches the top.
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 from typing import Final, NamedTuple
 

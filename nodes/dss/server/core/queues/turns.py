@@ -8,8 +8,6 @@ A key gets its virtual time when its rank next changes, so adding a rate needs n
 keys. Until then the key goes first, and it is ahead of all others in its rank.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The `unique_id`s of a queue's messages that have never been delivered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 

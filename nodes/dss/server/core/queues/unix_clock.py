@@ -1,7 +1,5 @@
 """Converts a partition's log time to Unix time, for the times in a task's status and history."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from operator import itemgetter

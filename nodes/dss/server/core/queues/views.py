@@ -1,7 +1,5 @@
 """Queue statistics within one partition, and the explanations in "queue full" errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import islice
 from operator import itemgetter

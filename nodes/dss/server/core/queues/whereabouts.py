@@ -4,8 +4,6 @@ A message is in the queue, among its dead letters or in its history. If it has f
 with a `dead_letter_queue`, it is in one of those three places of that other queue instead.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ A member is built as a chain of subclasses, each of which uses only the ones bef
 `Elections`, `Follower`, `Raft`. Source: Raft thesis (Ongaro 2014) §3.3, §3.4, §4.1, §4.2.3.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final

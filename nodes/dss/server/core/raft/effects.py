@@ -16,8 +16,6 @@ It must follow this contract:
 While the fsync is running, `step` may be called only with events that `Raft.needs_no_write` allows.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from dss.base.levels import BASE_LEVEL

@@ -3,8 +3,6 @@
 Source: Raft thesis (Ongaro 2014) §3.5, §3.6, §5.
 """
 
-from __future__ import annotations
-
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.base import PRE_CANDIDATE

@@ -4,8 +4,6 @@ A `Leadership` object exists from the election until the step-down, so no leader
 one term into the next. Source: Raft thesis §3.5-3.6, §3.10, §4.1-4.2, §6.2 (check-quorum), §6.4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ still known. Source: Raft thesis §3.5, §5.1. The conflict search follows `find
 etcd-io/raft.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import pairwise

@@ -12,8 +12,6 @@ node is not a member: it neither campaigns nor counts towards a quorum.
 Source: Raft thesis §4.1, and §4.2.1 for learners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ it. Messages do not name their sender, because the link is authenticated. Source
 (Ongaro 2014) §3, §4.2.1, §6.4, §9.6; etcd-io/raft for ReadIndex contexts.
 """
 
-from __future__ import annotations
-
 from typing import Final, final
 
 import msgspec

@@ -9,8 +9,6 @@ A follower is in one of three states, as in the tracker package of etcd-io/raft:
 Source: Raft thesis §5.1, §10.2.1.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

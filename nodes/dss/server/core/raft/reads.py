@@ -5,8 +5,6 @@ follower's response to one round also counts for all earlier rounds, because it 
 follower still accepted this leader after those rounds began.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 

@@ -3,8 +3,6 @@
 Source: Raft thesis §3.5, §5.1, §10.2.1.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from dss.server.core.raft import effects as fx

@@ -1,7 +1,5 @@
 """The Raft core's timeouts and limits, and the interface of its random source."""
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 import msgspec

@@ -20,8 +20,6 @@ change.
 Source: the thrifty variant of Moraru et al., "There is more consensus in egalitarian parliaments".
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from dss.server.core.raft.progress import REPLICATE, Progress

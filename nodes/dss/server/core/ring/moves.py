@@ -5,8 +5,6 @@ current members alone, so there is no plan to persist: after a crash the new lea
 remaining steps. A replica that is still being added appears as a learner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

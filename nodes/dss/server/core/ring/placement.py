@@ -6,8 +6,6 @@ initial placement uses the consistent-hash ring, and caps each node's replicas a
 afterwards the nodes' replica counts differ by at most one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from dss.base.slots import point

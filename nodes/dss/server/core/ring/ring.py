@@ -9,8 +9,6 @@ hashing with bounded loads. Here the bound is applied to a fixed set of slots, i
 that the result depends only on the nodes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -14,8 +14,6 @@ Requests may wait for long during a burst. Under sustained overload (overload.py
 waited for TARGET_S are refused. While the node keeps up, no timer runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """The units of admission control: a flow is one client connection, and a job is work from it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

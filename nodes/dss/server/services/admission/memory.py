@@ -10,8 +10,6 @@ While uploads or responses are at their limit, the node closes the connections t
 and make no progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ A long queue alone is no reason to refuse anything: a burst, the end of a stall,
 of callers all cause one, and all their requests complete. Only under overload does it keep growing.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Final

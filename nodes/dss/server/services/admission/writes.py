@@ -5,8 +5,6 @@ frame for each follower. Writes that do not fit wait in FIFO order. Each write h
 its queue. So that a stalled key cannot block the others, a key's only write need not wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import deque

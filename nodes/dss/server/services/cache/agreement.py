@@ -8,8 +8,6 @@ list, has the same list. A node that is already serving ignores a newcomer with 
 When a node's own list changes, it empties and restarts its cache.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable
 from typing import Final

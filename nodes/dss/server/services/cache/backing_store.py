@@ -3,8 +3,6 @@
 The backing store is Redis or SQLite. Each result is returned to the state machine as an event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator

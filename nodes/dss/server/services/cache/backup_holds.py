@@ -8,8 +8,6 @@ reads the values first and the copies afterwards, so it finds each value in one 
 The holds are a counter in the cache itself, so all nodes see them, and abandoned ones expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

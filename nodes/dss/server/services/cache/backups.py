@@ -1,7 +1,5 @@
 """Exports cache values for a backup, and stores the values of a backup that is being restored."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

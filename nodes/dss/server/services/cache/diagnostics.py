@@ -1,7 +1,5 @@
 """Reads a cache node's state outside the coherence protocol: peeks, key lists and statistics."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 from collections.abc import Callable, Iterable

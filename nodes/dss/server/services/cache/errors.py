@@ -1,7 +1,5 @@
 """Conversion of the failed results of cache operations into exceptions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.base.errors import DssError, NotFound, RemoteError

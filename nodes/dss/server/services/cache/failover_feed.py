@@ -1,7 +1,5 @@
 """Supplies cache failover with what other nodes know: store outages, and recorded lease lengths."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from typing import Final

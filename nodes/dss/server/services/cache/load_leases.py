@@ -10,8 +10,6 @@ the value's tags had when the lease was granted. The loaded value is stored with
 If a tag is invalidated during the load, the value therefore counts as invalidated too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The `dss_cache_*` metrics. The cache keeps plain integer counters, which are read on scrape."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import get_args
 

@@ -4,8 +4,6 @@ core/mesi/near.py decides which client may cache which key. This module gives ea
 connection an id, and routes invalidations to it. The wire ops are in api/cache/near.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from dss.server.core.mesi.effects import InvalidateNearCopy

@@ -11,8 +11,6 @@ These functions add two rules that the primitives do not know:
 A failed read or write of the key itself is reported in the result's status, not raised.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 A peek bypasses the coherence protocol, so it may miss a write that is in progress.
 """
 
-from __future__ import annotations
-
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import TAG_KEY_PREFIX
 from dss.server.services.cache import tags

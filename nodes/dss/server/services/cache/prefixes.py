@@ -13,8 +13,6 @@ While a link between cache nodes is cut, no node may be able to delete all keys.
 starts again, and makes one pass for each home, at the node that serves that home's keys.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final, Literal
 

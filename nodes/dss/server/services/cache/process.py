@@ -11,8 +11,6 @@ peers treat it as a new process. A restart happens when the peer list changes, o
 has taken over this node's keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -5,8 +5,6 @@ These primitives ignore tag-based invalidation: operations.py adds it to build t
 clients see.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import cached_property
 from typing import Any, Final

@@ -5,8 +5,6 @@ Its peers may have taken over its keys, so it sends its clients to them. A node 
 the store stays ready until a peer has taken over, because the peers may have the same problem.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tells a cache node's backing store which installation the node belongs to (see tenancy.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

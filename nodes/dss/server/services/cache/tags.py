@@ -17,8 +17,6 @@ that returned before the call. The node must not read the tag from the backing s
 because only the home would notice that the store has lost a `forget`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import functools

@@ -1,7 +1,5 @@
 """The response types that the cache service builds itself: diagnostics and pages of keys."""
 
-from __future__ import annotations
-
 import msgspec
 
 

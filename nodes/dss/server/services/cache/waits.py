@@ -6,8 +6,6 @@ current watch ends. A client that waits for many keys sends a new request whenev
 and the other keys then cost no further reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging

@@ -4,8 +4,6 @@ A cursor is a lock name with a checksum, so an invalid cursor can be rejected. W
 an invalid cursor would be taken for a lock name, and could silently end the listing early.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from zlib import crc32

@@ -6,8 +6,6 @@ its position in the wait queue. A lock is not released if the request has an Ide
 sequence number (`seq`), because the client's retry will receive the grant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Mapping

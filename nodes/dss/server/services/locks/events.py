@@ -4,8 +4,6 @@ Every lock node applies the whole Raft log, so it serves its own clients from it
 recent events, without contacting other nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import Any, Final, Protocol

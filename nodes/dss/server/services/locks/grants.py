@@ -1,7 +1,5 @@
 """Keeps the leader of the lock group from granting locks while it doubts its data."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from dss.server.core.locks import commands as c

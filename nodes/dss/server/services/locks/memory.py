@@ -4,8 +4,6 @@ As on queue nodes, the check runs before a command is proposed, because memory l
 replicated. Commands that free memory or keep a lock alive are never refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

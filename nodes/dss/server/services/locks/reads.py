@@ -5,8 +5,6 @@ RPC. Long reads yield to the event loop periodically. A page of a listing is the
 snapshot, but each item in it was accurate at some moment after the read began.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final

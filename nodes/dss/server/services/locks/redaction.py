@@ -5,8 +5,6 @@ Only the session's creator, the nodes and administrators see the full id. Other 
 prefix, which is still enough for a client to recognize its own session.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.base.session_ids import displayed_owner, short_id

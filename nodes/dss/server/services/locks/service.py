@@ -3,8 +3,6 @@
 Writes are handed to the consensus layer, which forwards them to the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

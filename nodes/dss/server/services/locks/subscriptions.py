@@ -4,8 +4,6 @@ The node that the client is connected to serves them from its local replica. A s
 identified by the id of the request that opened it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import aclosing

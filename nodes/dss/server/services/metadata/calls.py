@@ -1,7 +1,5 @@
 """The RPCs for cluster metadata, and helpers that add registered nodes to the peer lists."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`metadata.json`: a queue node's copy of the cluster metadata. Earlier releases ignore it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

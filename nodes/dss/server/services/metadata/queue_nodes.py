@@ -4,8 +4,6 @@ Each operation is a single change to the table that assigns partitions to queue 
 partitions' leaders then move the replicas on their own (services/queues/replicas/moves.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

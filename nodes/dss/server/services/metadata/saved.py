@@ -14,8 +14,6 @@ its metadata, or it has compared its copy with so many queue nodes that every pa
 among them. It can then miss only a change that was made while no partition had a quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

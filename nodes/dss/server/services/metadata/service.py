@@ -5,8 +5,6 @@ stores this node's address in the metadata. The leader of the metadata Raft grou
 partitions to nodes, once all queue nodes have registered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

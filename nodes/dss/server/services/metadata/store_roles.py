@@ -1,7 +1,5 @@
 """A cache node's access to the roles of its Redis pair, which the lock nodes record."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

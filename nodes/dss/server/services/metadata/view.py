@@ -5,8 +5,6 @@ definitions. This client registers its node with them, and long-polls them to ke
 retries indefinitely, so nodes can start in any order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -22,8 +22,6 @@ On disk, sends must leave DISK_RESERVE_BYTES free (at most 1/8 of the volume), p
 rewrite every snapshot. Payloads in files are not part of any snapshot, so they count only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Iterable

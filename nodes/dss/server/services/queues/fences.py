@@ -1,7 +1,5 @@
 """Stops the sends to a queue that must stay empty until a change of its definition is committed."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Every queue node reads every queue's definition, so all of them must support it.
 cannot enforce that, because it and each partition raise their feature levels separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ Message gauges cover only the partitions that a node leads, so their sum over al
 cluster total. Nothing here runs on the request path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Completes leased messages whose payloads are in files, which a state machine cannot read."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -11,8 +11,6 @@ queue checks for messages every second, even without a hint. The code that check
 receiver.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -4,8 +4,6 @@ The engine reads ahead only in file order. A fair queue's next messages are scat
 its receives would wait for the disk. A wrong guess is harmless, because payloads never change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

@@ -8,8 +8,6 @@ heartbeat. A lookup that finds no queue refreshes that copy, so a new queue is v
 lookup cannot detect an outdated definition, so a change or deletion waits for the other nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -13,8 +13,6 @@ A moved message is one that has failed, and now waits in a dead-letter queue. Wh
 empty, all nodes refuse its sends, which the clients retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final, NamedTuple

@@ -16,8 +16,6 @@ that proposal miss the cycle. The result is still correct, but it costs another 
 replication round. Check changes to these paths with `make bench`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Acks are safe to retry: a second ack of the same receipt is reported as stale.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 A body is untrusted, so only JSON is parsed. Pickle and other formats are never loaded.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from contextlib import suppress

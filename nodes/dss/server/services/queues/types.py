@@ -1,7 +1,5 @@
 """The types that the parts of the queue service and the API share, and their helpers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
 from typing import Any, Final, TypeVar, overload

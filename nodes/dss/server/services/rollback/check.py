@@ -1,7 +1,5 @@
 """Decides whether a lock or queue node may grant anything, and announces the tokens it grants."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

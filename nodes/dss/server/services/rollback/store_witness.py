@@ -3,8 +3,6 @@
 An external store is often the only thing that survives when all volumes return to a snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

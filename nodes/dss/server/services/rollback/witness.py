@@ -1,7 +1,5 @@
 """A node's record of the highest fencing tokens, and its exchange with the other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`/v1/cache` over HTTP: a client of two real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from io import BytesIO
 from pathlib import Path

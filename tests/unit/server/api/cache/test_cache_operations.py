@@ -1,7 +1,5 @@
 """api/cache/operations.py: validation of tags, load leases and prefixes, and their HTTP form."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An overloaded cache node still lets a client release its load lease."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """`/v1/cache:stream` over real WebSockets to two real nodes: responses and synchronous hits."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The route that exports a partition's payloads, on real Raft hosts."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Overload neither drops, reorders nor holds up the requests that keep or end a lease."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The audit log is bounded, and still accounts for every event."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.base.errors import Indeterminate

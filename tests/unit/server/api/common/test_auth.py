@@ -1,7 +1,5 @@
 """Authentication: which token gives access to which route, and the errors for the others."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Admission control as clients see it, over streams and HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import math

@@ -1,7 +1,5 @@
 """The operations' records agree with the tables that cannot be derived from them."""
 
-from __future__ import annotations
-
 import re
 from unittest.mock import Mock
 

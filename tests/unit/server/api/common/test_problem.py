@@ -1,7 +1,5 @@
 """problem.py and requests.py on a real server: names, bodies and errors as a client sees them."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The stream protocol and the WebSocket handshake, using an echo service on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

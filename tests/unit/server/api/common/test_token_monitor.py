@@ -1,7 +1,5 @@
 """What a node does when its token file is changed, broken, emptied or deleted."""
 
-from __future__ import annotations
-
 import json
 from contextlib import asynccontextmanager
 

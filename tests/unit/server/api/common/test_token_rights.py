@@ -1,7 +1,5 @@
 """The rights of one token: their limits, their loss, and how denials are explained and logged."""
 
-from __future__ import annotations
-
 import json
 from asyncio import sleep
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The application on a real server: health, metrics, documentation and unmatched requests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any

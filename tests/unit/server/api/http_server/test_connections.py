@@ -1,7 +1,5 @@
 """The HTTP port under silent, slow, broken and too many connections: real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import logging

@@ -1,7 +1,5 @@
 """The console's static files, and the forwarding of its requests."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The `Host` names that a node without tokens accepts."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.base.errors import Forbidden

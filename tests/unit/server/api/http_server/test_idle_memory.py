@@ -1,7 +1,5 @@
 """The memory of a connection between two requests."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

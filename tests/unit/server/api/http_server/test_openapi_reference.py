@@ -1,7 +1,5 @@
 """The API reference is complete, its examples are valid, and it suits client generators."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -1,7 +1,5 @@
 """Scoped tokens on a lock node: what they see of other locks, and how they are revoked."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Flow control through the queue nodes: refusals, long polls and statistics."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Browsing messages, and grouping, filtering and redriving dead letters, over HTTP."""
 
-from __future__ import annotations
-
 import itertools
 from urllib.parse import urlencode
 

@@ -1,7 +1,5 @@
 """The list of queues and the list of a queue's consumers, over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

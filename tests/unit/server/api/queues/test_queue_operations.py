@@ -1,7 +1,5 @@
 """Dead letters, withdraw, purge, peek and settings, over HTTP and over the stream."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`/v1/ring` and `/v1/partitions` with the details for drawing the ring."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.server.services.queues.replicas import placement

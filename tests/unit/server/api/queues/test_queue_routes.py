@@ -1,7 +1,5 @@
 """The queue routes over HTTP: request and response formats, on fake consensus and links."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Awaitable, Callable

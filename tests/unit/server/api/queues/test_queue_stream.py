@@ -1,7 +1,5 @@
 """`/v1/queues:stream` over real WebSockets: responses, batching, cancellation and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from hashlib import sha256
 from typing import Any

@@ -1,7 +1,5 @@
 """The status, cancellation and history of tasks over HTTP, with a scripted worker."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

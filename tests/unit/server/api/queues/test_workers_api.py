@@ -1,7 +1,5 @@
 """The lists of workers and tasks, the reasons why messages wait, and cancellations."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from functools import partial

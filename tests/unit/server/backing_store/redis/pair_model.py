@@ -1,7 +1,5 @@
 """A keeper with two in-memory models of Redis, for states and timings that are hard to stage."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Two real Redis servers, with the stores of cache nodes and an in-memory record of their roles."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

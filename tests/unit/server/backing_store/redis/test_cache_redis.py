@@ -1,7 +1,5 @@
 """The Redis backing store against a real server: restarts, failover, limits and ACLs."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

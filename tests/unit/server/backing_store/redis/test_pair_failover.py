@@ -1,7 +1,5 @@
 """The Redis pair against real servers that crash, hang and lose their disks."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

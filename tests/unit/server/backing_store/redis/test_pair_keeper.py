@@ -1,7 +1,5 @@
 """The role changes of a Redis pair, and their timing, on in-memory servers."""
 
-from __future__ import annotations
-
 import time
 from asyncio import sleep
 from itertools import pairwise

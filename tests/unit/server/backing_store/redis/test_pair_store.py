@@ -1,7 +1,5 @@
 """The request path of a Redis pair: its barrier, and its choice of a server."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Group commit for Redis: when a batch waits for further writes, and what ends the wait."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """The Redis pipeline against a scripted server, for replies that a real Redis rarely sends."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

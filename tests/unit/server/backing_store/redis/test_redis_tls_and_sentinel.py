@@ -1,7 +1,5 @@
 """The Redis backing store with TLS and with Sentinels, against real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

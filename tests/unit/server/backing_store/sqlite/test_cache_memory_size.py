@@ -1,7 +1,5 @@
 """A SQLite backing store with a size limit: eviction order, and no return of stale values."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import sqlite3

@@ -1,7 +1,5 @@
 """Which SQLite versions the cache accepts, and which ones it warns about."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -4,8 +4,6 @@
 command structs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Random commands give the same results on the machine and on a naive model, across snapshots."""
 
-from __future__ import annotations
-
 import math
 import random
 from hashlib import blake2b

@@ -4,8 +4,6 @@ Their results, deferred results and snapshot bytes must match, and every wait ge
 result.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

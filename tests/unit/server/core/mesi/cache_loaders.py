@@ -14,8 +14,6 @@ The checks are:
   equals the number of increments. After a data loss, the counter may start again.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from dss.server.core.mesi import effects as fx

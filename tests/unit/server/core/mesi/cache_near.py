@@ -8,8 +8,6 @@ Clients also pause. On resuming, they read their near cache before they handle p
 After every step, no near cache may be able to return a stale value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Random runs of the simulated cache (cache_world.py), and the checks of their histories."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from cache_world import SimNode, World, linearizable

@@ -12,8 +12,6 @@ There is one exception. If the backing store is restored from an older copy and 
 cannot detect that, the invalidations made since that copy are undone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter

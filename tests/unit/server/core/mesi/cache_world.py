@@ -26,8 +26,6 @@ the key's home node (its owner) never notices, because that node exits first or 
 The restored value then counts as current.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """Helpers that drive I/O-free `CacheNode` state machines through a failover, event by event."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.server.core.mesi import effects as fx

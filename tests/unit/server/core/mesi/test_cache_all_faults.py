@@ -1,7 +1,5 @@
 """Simulated runs that combine every kind of fault and client in cache_world.py."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

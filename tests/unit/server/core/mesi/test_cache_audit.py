@@ -1,7 +1,5 @@
 """The background audit finds, counts and drops a copy that its home does not know of."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from takeover_steps import node, received, sent

@@ -1,7 +1,5 @@
 """Concurrent operations on one key are combined into one request to its home."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from pathlib import Path

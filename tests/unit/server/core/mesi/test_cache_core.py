@@ -1,7 +1,5 @@
 """The coherence cores step by step: tables, stale messages, leases, eviction."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

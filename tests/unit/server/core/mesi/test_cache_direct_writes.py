@@ -1,7 +1,5 @@
 """Direct writes: puts at a key's home while no other node holds the key."""
 
-from __future__ import annotations
-
 from collections import Counter
 from unittest.mock import Mock
 

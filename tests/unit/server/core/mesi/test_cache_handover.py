@@ -1,7 +1,5 @@
 """Graceful shutdown of a cache node and the handover of its keys, stepwise and simulated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Near caches: the node's side (core/mesi/near.py), the client's, and both in a faulty world."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ Clients lose responses, give up on slow attempts, and retry at other nodes. Some
 delayed until long after their retries. Other clients delete the keys.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

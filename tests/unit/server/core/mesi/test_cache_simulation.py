@@ -1,7 +1,5 @@
 """Seeded runs of the coherence protocol with the faults that cache_world.py injects."""
 
-from __future__ import annotations
-
 import pytest
 from cache_simulation import judge, simulate
 from cache_world import INFINITY, Operation, linearizable

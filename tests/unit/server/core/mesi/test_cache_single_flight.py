@@ -1,7 +1,5 @@
 """Load leases: only one client in the cluster loads a value that is missing or about to expire."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tag invalidation under simulated faults (cache_tag_clients.py)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A successor takes over the keys of a failed cache node, stepwise and simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

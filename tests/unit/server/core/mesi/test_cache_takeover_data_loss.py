@@ -1,7 +1,5 @@
 """The backing store loses the record of a takeover before the replaced home comes back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from itertools import count

@@ -1,7 +1,5 @@
 """Watches in the simulated cache: no write is missed, whatever fails."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The metadata machine: registry of nodes and queues, the table, snapshots."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The metadata machine: changes to the partition table, and nodes with replaced disks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A test harness for `QueueMachine` that encodes every command and checks the invariants."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dss.server.core.machine import join_items

@@ -1,7 +1,5 @@
 """A partition at feature level 4: spilled payloads, and bounded work however long a queue is."""
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Dead letters: their cause, redrive, dropping, and dead-letter queues."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

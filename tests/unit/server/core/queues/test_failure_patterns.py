@@ -1,7 +1,5 @@
 """The patterns by which failure reasons are grouped."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.server.core.queues.failures import pattern_of

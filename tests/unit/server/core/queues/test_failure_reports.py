@@ -1,7 +1,5 @@
 """A message keeps the reason and the report of its last failed attempt."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from machine_bench import Bench, deliveries_of, restored

@@ -1,7 +1,5 @@
 """Limits, fairness and unique ids. `Bench` repeats each command on a restored snapshot."""
 
-from __future__ import annotations
-
 import pytest
 from machine_bench import Bench, deliveries_of, restored
 

@@ -1,7 +1,5 @@
 """Tests a queue's history, the cancellation of messages, and the memory of recent endings."""
 
-from __future__ import annotations
-
 import pytest
 from machine_bench import Bench, deliveries_of, restored, spill
 

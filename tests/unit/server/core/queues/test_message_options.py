@@ -1,7 +1,5 @@
 """Message options (dedup_id, TTL, priority, long delays), and withdraw, purge and pause."""
 
-from __future__ import annotations
-
 import pytest
 from machine_bench import Bench, deliveries_of
 

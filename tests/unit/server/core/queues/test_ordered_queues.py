@@ -1,7 +1,5 @@
 """Ordered queues: at most one message of a key is leased, retries included."""
 
-from __future__ import annotations
-
 from machine_bench import Bench, deliveries_of
 
 from dss.server.core.queues.commands import Ack, Nack, Purge, Redrive, Reject, Release, Withdraw

@@ -1,7 +1,5 @@
 """The state machine of one partition: each command, leases in log time, limits and snapshots."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

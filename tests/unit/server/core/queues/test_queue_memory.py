@@ -1,7 +1,5 @@
 """A partition's memory estimate compared with real allocations, and the release of that memory."""
 
-from __future__ import annotations
-
 import gc
 from array import array
 

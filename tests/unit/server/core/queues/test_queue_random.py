@@ -1,7 +1,5 @@
 """A seeded random workload, checked against a simple model, with snapshots and restores."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The data structures of a queue partition, checked against simple models at tiny sizes."""
 
-from __future__ import annotations
-
 import random
 from operator import attrgetter
 

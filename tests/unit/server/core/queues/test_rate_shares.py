@@ -1,7 +1,5 @@
 """Only a start spends a token, keys share a rate equally, and pauses and limits always hold."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 

@@ -1,7 +1,5 @@
 """The estimate of how long the oldest ready message has waited."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Which receipt numbers a partition accepts, below and from feature level 4."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from machine_bench import Bench, deliveries_of, spill

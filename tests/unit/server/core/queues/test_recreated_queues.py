@@ -1,7 +1,5 @@
 """What survives when a queue is created again, and what a queue remembers of its restores."""
 
-from __future__ import annotations
-
 import pytest
 from machine_bench import Bench, deliveries_of
 

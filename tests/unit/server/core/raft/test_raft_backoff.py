@@ -1,7 +1,5 @@
 """Backoff: making one candidate sit out a round, to end a repeated split vote."""
 
-from __future__ import annotations
-
 import random
 
 from dss.server.core.raft import effects as fx

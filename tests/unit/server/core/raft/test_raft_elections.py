@@ -1,7 +1,5 @@
 """Elections: Raft thesis §3.4, §3.6.1, §4.2.3, §6.2, §9.6."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A group's feature level: raised by an entry, and preserved by restarts and snapshots."""
 
-from __future__ import annotations
-
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from helpers.in_process.raft_cores import Cluster

@@ -1,7 +1,5 @@
 """Members that have left a group and discarded their log must not help elect a leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.server.core.raft import effects as fx

@@ -1,7 +1,5 @@
 """Members are added and removed one at a time, through the log (Raft thesis §4.1, §4.2)."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.server.core.raft import effects as fx

@@ -4,8 +4,6 @@ The sources are the extended paper (Ongaro & Ousterhout 2014) and the thesis (On
 test named here must exist, and every section must have a test.
 """
 
-from __future__ import annotations
-
 import ast
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Quiescence: idle groups stop heartbeats and timers until there is work or a node goes silent."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.server.core.raft import effects as fx

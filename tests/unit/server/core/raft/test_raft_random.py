@@ -5,8 +5,6 @@ check their own invariants. This module also compares the logs, and requires all
 once the faults end.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """ReadIndex (§6.4), leadership transfer (§3.10), snapshots and compaction (§5)."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Log replication (Raft thesis §3.5, §3.6, §10.2.1), backpressure and log time."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

@@ -1,7 +1,5 @@
 """Thrifty replication: entries are batched for voters that the quorum does not need."""
 
-from __future__ import annotations
-
 import pytest
 
 from dss.server.core.raft import effects as fx

@@ -4,8 +4,6 @@ After an intended change, regenerate them with `DSS_WRITE_TRANSCRIPTS=1 pytest
 tests/unit/server/core/raft` and review the diff.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

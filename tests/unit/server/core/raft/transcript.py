@@ -27,8 +27,6 @@ Lines that start with `#` are comments. The format follows the testdata of etcd-
 data directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

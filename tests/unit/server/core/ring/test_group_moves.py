@@ -1,7 +1,5 @@
 """The steps that take a Raft group from any configuration to its desired members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, combinations, product
 

@@ -1,7 +1,5 @@
 """The consistent-hash ring and the placement of partitions on it."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

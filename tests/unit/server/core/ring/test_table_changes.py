@@ -1,7 +1,5 @@
 """Rebalancing the table after nodes change: balanced, with the fewest possible new replicas."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, deque
 

@@ -6,8 +6,6 @@
 4. Unread responses stay within their limit, and clients that never read do not starve the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

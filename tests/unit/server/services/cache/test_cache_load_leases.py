@@ -1,7 +1,5 @@
 """Load leases as clients see them: one client loads a value, and the others receive it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

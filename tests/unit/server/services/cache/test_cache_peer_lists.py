@@ -1,7 +1,5 @@
 """Cache nodes with different CACHE_PEERS: only nodes that have the same list serve together."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Listing keys by prefix, and deleting them by name or prefix, over the stream and HTTP."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

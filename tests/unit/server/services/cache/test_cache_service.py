@@ -1,7 +1,5 @@
 """The cache service: real links over TCP, real SQLite, real coherence."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

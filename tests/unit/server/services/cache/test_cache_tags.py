@@ -1,7 +1,5 @@
 """Tags: an invalidated value is missing on every node, for every operation, permanently."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """TTLs: reads report the remaining time, and `touch` and `incr` set a new TTL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from helpers.clients.raw_stream import RawStream

@@ -1,7 +1,5 @@
 """Listing, scraping and reconciling many queues does bounded work per event-loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 
 from prometheus_client.parser import text_string_to_metric_families

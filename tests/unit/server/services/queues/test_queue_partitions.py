@@ -1,7 +1,5 @@
 """A queue's own partitions: placement, feature levels, delivery order, dead letters and limits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

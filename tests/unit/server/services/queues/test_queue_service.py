@@ -1,7 +1,5 @@
 """Queue services of several nodes over fakes: routing, receiving across nodes, hints, failures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The queue service reads the payloads that a partition has spilled to files."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

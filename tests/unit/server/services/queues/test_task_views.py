@@ -1,7 +1,5 @@
 """The tasks of each framework are recognized in stored messages, whatever the bodies hold."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import zlib

@@ -3,8 +3,6 @@
 No service is started, but importing this module imports the code of all three services.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The OpenAPI descriptions and examples of the health, Raft and membership routes."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from dss import __version__

@@ -7,8 +7,6 @@ If a field has no docstring, the field of the same name in a base class supplies
 the docstring comes from the struct that the class variable `described_by` refers to, if it is set.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

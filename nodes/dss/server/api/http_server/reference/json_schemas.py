@@ -6,8 +6,6 @@ does not know the field. Others make such a field mandatory. A request field's d
 the default instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 

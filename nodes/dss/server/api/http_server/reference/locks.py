@@ -1,7 +1,5 @@
 """The OpenAPI descriptions and examples of the session and lock routes."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from dss.server.api.http_server.reference.model import STREAM, OperationDoc, Reply

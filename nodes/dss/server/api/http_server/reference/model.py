@@ -1,7 +1,5 @@
 """The structs that hold an API operation's OpenAPI documentation, and some shared descriptions."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The OpenAPI descriptions and examples of the routes for workers and tasks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dss.server.api.http_server.reference.model import OperationDoc, Reply

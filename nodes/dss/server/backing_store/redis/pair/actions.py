@@ -3,8 +3,6 @@
 A full Redis refuses MULTI, so the commands are ordered to make every prefix of a step safe.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from contextlib import suppress

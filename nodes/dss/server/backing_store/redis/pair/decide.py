@@ -33,8 +33,6 @@ A disk can also lose acknowledged writes, as when it is repaired or reverted. A 
 is therefore passed over or overwritten only for a copy that includes that data (history.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal
 

@@ -17,8 +17,6 @@ Data of 0.2.0 has no list, and counts as the timeline "". A running primary with
 starts one.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Watches both servers of a Redis pair, and changes their roles as decide.py describes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """The mark of one server of a pair, which refuses writes unless it is the primary."""
 
-from __future__ import annotations
-
 from redis.exceptions import ReadOnlyError, ResponseError
 
 from dss.server.backing_store.ports import NoPrimary

@@ -1,7 +1,5 @@
 """Observes one server of a Redis pair."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

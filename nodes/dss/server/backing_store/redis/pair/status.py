@@ -1,7 +1,5 @@
 """Describes the state of a Redis pair, and the next step for its administrator."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The request path of a Redis pair: every batch ends with a barrier (see decide.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

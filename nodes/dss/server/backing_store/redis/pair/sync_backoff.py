@@ -5,8 +5,6 @@ disabled between attempts, which does not disconnect the attempt in progress. Ev
 this by itself, so the shortest delay applies, and a node's crash leaves no user disabled.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final, Literal
 

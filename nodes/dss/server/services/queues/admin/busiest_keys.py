@@ -3,8 +3,6 @@
 A partition knows only the hashes of keys. The text of a key comes from one of its payloads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from heapq import nlargest
 from typing import Final

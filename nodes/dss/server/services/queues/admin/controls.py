@@ -1,7 +1,5 @@
 """Timed pauses of queues and keys, and the settings of single keys."""
 
-from __future__ import annotations
-
 from dss.base.errors import Conflict, RemoteError
 from dss.base.levels import KEY_CONTROL_LEVEL
 from dss.server.core.metadata.commands import QueueEntry

@@ -8,8 +8,6 @@ list a letter that has since been redriven and has died for another reason, and 
 delete a letter that does not match.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from heapq import nlargest

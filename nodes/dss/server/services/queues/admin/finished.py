@@ -1,7 +1,5 @@
 """The attempts that workers have finished. Each node keeps in memory what was reported to it."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable
 from heapq import nlargest, nsmallest

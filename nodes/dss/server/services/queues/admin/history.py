@@ -6,8 +6,6 @@ time. A leader change therefore leaves no mark, and a restart loses nothing that
 has. Only changes are stored, and a partition that has applied no entry is not read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The description of one stored message, which peeks and lookups exchange between nodes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 Each partition is read on its leader, or on this node's replica if the leader does not respond.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable

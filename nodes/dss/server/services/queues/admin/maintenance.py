@@ -16,8 +16,6 @@ setting, but only while it is empty, and Celery's clients create it again when t
 nodes first stop accepting sends to it, so that a send cannot succeed just before the deletion.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

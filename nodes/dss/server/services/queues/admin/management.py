@@ -1,7 +1,5 @@
 """Deleting messages (withdraw by id, or purge all), and requeuing or deleting dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Each partition is read on its leader, or on this node's replica if the leader do
 Every partition has its own clock, so times are reported as ages instead of timestamps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

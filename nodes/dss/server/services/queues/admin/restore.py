@@ -4,8 +4,6 @@ A partition recognizes only the messages that it has seen itself (core/queues/re
 message's partition therefore depends on nothing that can change while the queue exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Annotated

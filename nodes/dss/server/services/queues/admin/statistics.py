@@ -1,7 +1,5 @@
 """Queue statistics, summed over the partitions of all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final

@@ -7,8 +7,6 @@ stale. If it lacks a replica of some partition, it also probes the other nodes i
 Every partition has its own clock, so messages are compared by age instead of by timestamp.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -7,8 +7,6 @@ An SDK client can use several connections for one queue, for example before and 
 Connections with the same client id therefore count as one consumer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from heapq import nsmallest

@@ -9,8 +9,6 @@ large buffers, so two signals from the client itself count too: a stream's pongs
 of a receipt. Leases are extended only while bytes move, so a hung client still loses its messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

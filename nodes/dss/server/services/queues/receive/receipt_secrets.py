@@ -1,7 +1,5 @@
 """Draws the secrets that make receipts unguessable. See core/queues/receipts.py."""
 
-from __future__ import annotations
-
 import os
 from array import array
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ Messages leased for a client that has cancelled or disconnected are released imm
 not stay hidden until their visibility timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

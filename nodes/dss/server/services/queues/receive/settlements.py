@@ -4,8 +4,6 @@ Each receipt gets its own outcome. It is 409 `stale_receipt` if the lease has ex
 was already settled, so all of these operations are safe to retry.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache, partial

@@ -5,8 +5,6 @@ receive whose worker knows an offered task asks the leader for it. The leader pr
 directly before that receive's command, so that no other worker gets the message in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -5,8 +5,6 @@ failover, the next heartbeat restores the state. A worker can move between nodes
 its newest record, and nodes keep the record of an ended worker to override older ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from collections import OrderedDict

@@ -5,8 +5,6 @@ partition, and only if the node still has the data directory that it had then. A
 reassignment, nodes only join existing groups (moves.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Protocol

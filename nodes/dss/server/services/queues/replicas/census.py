@@ -1,7 +1,5 @@
 """Keeps totals over a node's replicas, so that measuring its capacity skips the empty ones."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from dss.base.ids import partition_group

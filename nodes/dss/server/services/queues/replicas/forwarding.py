@@ -1,7 +1,5 @@
 """Forwarding: submitting a command to a partition of which this node has no replica."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any, Final
 

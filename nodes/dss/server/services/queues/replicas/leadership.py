@@ -1,7 +1,5 @@
 """Leader balancing: transferring each partition's leadership to its preferred leader."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Final

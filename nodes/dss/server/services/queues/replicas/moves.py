@@ -14,8 +14,6 @@ acknowledged new log entries. The node then keeps its replica: it rejoins only a
 table assigns it the partition again, so the table no longer confirms the removal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

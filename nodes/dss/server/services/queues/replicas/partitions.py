@@ -1,7 +1,5 @@
 """The partition replicas of a queue node: their lifecycle and roles, and routing to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial

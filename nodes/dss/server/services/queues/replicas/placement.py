@@ -1,7 +1,5 @@
 """Where the partitions are: their replicas, their leaders and the moves in progress."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import zip_longest
 from typing import Final

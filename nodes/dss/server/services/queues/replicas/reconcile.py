@@ -10,8 +10,6 @@ A partition refuses to create a queue that it may have dropped, because the lead
 be outdated. The leader then refreshes its metadata, and retries if the queue still exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

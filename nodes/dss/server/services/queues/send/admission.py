@@ -11,8 +11,6 @@ large queue therefore stops accepting messages before the node is full, which le
 smaller queues.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ node that has no replica of one of the queue's partitions requests the figures f
 For a queue that uses all partitions, it extrapolates from its own replicas instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Derives the byte limits of a queue node's admission control from its free memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

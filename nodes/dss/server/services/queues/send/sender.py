@@ -11,8 +11,6 @@ A send that fails with 503 had no effect and is safe to retry. After 504 (`indet
 messages may have been stored, and a retry duplicates them unless they have a `dedup_id`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from operator import attrgetter

@@ -6,8 +6,6 @@ it must meet one of their messages: while the same task waits with it, and below
 unless another task does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

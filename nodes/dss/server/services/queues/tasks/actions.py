@@ -1,7 +1,5 @@
 """Cancels a task, whether it waits or runs, and runs an ended task again."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Finds a task's message in the partitions, and its attempts in the workers' heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

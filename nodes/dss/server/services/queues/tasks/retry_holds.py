@@ -7,8 +7,6 @@ the nodes delay it, and the cancellation finds it waiting. This needs nothing fr
 A hold is only in memory, and loses no message: if the cancellation is abandoned, the retry is late.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ heartbeat lists it. And where the message has ended without an outcome, as when 
 a task before running it, only the heartbeats know more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -5,8 +5,6 @@ the partition's replicas has less than a quarter of its memory or disk free. A s
 at a seventeenth (send/admission.py), so the history is gone before it could block one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

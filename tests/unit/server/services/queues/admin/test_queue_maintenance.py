@@ -1,7 +1,5 @@
 """Dropping dead letters and deleting unused queues, also while queue nodes are down."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Receives whose client has disconnected or cancelled: their messages are released at no cost."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Receipts with secrets, through every API and between nodes of different releases."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

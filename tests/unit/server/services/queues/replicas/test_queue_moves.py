@@ -1,7 +1,5 @@
 """Adding, removing and replacing queue nodes: the table changes, and the moves that follow."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

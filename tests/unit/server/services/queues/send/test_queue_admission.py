@@ -1,7 +1,5 @@
 """A queue node refuses sends before its memory or disk runs out, and serves everything else."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest
