@@ -13,6 +13,7 @@ from kombu.exceptions import OperationalError
 
 from dss.base.errors import Indeterminate, Invalid
 from dss.base.limits import DEDUP_ID_CHARS_MAX
+from dss.client.cache.near_copies import DRIFT
 from dss.client.queues.queue import requests_of
 from dss.client.queues.requests import QueueRequests
 from helpers.processes.dss_up import environment
@@ -209,8 +210,9 @@ def test_revocation__outlasts_the_delay_of_its_message(lab, days):
     result = lab.task("add", 1, 2).apply_async(countdown=days * DAY_S)
     result.revoke()
     [message] = lab.queue().peek()
-    assert lab.client.cache.entry(f"{lab.namespace}/revoked/{result.id}").ttl > message.due
-    assert lab.client.cache.entry(f"{lab.namespace}/revoked").ttl > message.due
+    for key in (f"{lab.namespace}/revoked/{result.id}", f"{lab.namespace}/revoked"):
+        # A node that is not the key's home subtracts a margin for clock drift.
+        assert lab.client.cache.entry(key).ttl > message.due * (1 - DRIFT)
 
 
 @pytest.mark.slow

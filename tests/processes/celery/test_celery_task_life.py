@@ -56,6 +56,11 @@ class LifeLab(Lab):
     def history(self, result):
         return [entry.state for entry in self.queue().history(id=result.id)]
 
+    def expect_history(self, result, *states):
+        """Wait until a task's history has these states. An attempt can end after its retry."""
+        wait_until("every attempt has ended", lambda: len(self.history(result)) >= len(states), 30)
+        assert sorted(self.history(result)) == sorted(states)
+
     def forget_sends(self):
         """Make this process like one that has only the ids of its tasks."""
         tracker_of(self.app.backend._cluster)._tasks.clear()
@@ -109,9 +114,9 @@ def test_task__shows_its_progress_and_outcome_and_can_be_cancelled(lab, pool, ac
     status = lab.expect(bad, state="failed", attempts=4, error_type="KeyError")
     if acks_late:
         assert "KeyError" in status.traceback
-        assert lab.history(bad) == ["failed", "retried", "retried", "retried"]
+        lab.expect_history(bad, "failed", "retried", "retried", "retried")
     else:
-        assert lab.history(bad) == ["acknowledged"] * 4
+        lab.expect_history(bad, *["acknowledged"] * 4)
 
     running = lab.send("running", "one")
     lab.expect(running, progress={"step": "one"})

@@ -70,7 +70,7 @@ class Entry(NamedTuple, Generic[V]):
     version: str
     """The value's version, which `set(if_version=…)` takes for compare-and-swap."""
     ttl: float | None = None
-    """Seconds until the value expires, or None if it has no TTL."""
+    """Seconds until the value expires, less up to 0.1% for clock drift. None if it has no TTL."""
     claim: str = ""
     """A load lease (the exclusive right to load the missing value), if `Cache.claim` granted one.
     The caller then loads the value and passes this string to `set`.
