@@ -13,7 +13,6 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import redis.asyncio as redis
 import uvloop
@@ -42,7 +41,6 @@ RATIOS = (
 denominator's workload, minimum ratio to reach).
 """
 
-T = TypeVar("T")
 Get = Callable[[str], Awaitable[object]]
 Put = Callable[[str, bytes], Awaitable[object]]
 
@@ -218,7 +216,7 @@ async def _echo(folder: Path, stack: contextlib.AsyncExitStack) -> Workload:
     return Workload("echo-1", "baseline: TCP echo", "", 1, request)
 
 
-async def _retry_until_up(server: ChildProcess, request: Callable[[], Awaitable[T]]) -> T:
+async def _retry_until_up[T](server: ChildProcess, request: Callable[[], Awaitable[T]]) -> T:
     for _ in range(100):
         server.check()
         with contextlib.suppress(OSError):

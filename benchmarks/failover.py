@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from benchmarks.cluster import StreamLocks
 from tools.cluster.nodes import NodeProcesses
@@ -26,7 +26,6 @@ SLOW_S = 0.5
 SETTLE_S = 0.5
 """The time that a restarted node gets to settle as a follower before the next trial."""
 
-Value = TypeVar("Value")
 Acquire = Callable[[int], Awaitable[Any]]
 """`acquire(n)` acquires a lock whose name is unique to attempt `n`, or raises."""
 
@@ -53,7 +52,7 @@ class Failovers:
         return ordered[min(len(ordered) - 1, len(ordered) * 99 // 100)]
 
 
-async def with_retries(request: Callable[[], Awaitable[Value]]) -> Value:
+async def with_retries[Value](request: Callable[[], Awaitable[Value]]) -> Value:
     """Retry `request` for up to TIMEOUT_S, because a restarted node may not know the leader yet."""
     until = time.monotonic() + TIMEOUT_S
     while True:

@@ -363,7 +363,7 @@ class SimNode:
             self.sim.upgrades.stopped(self)
         except CorruptData:
             self.sim.chaos.damaged(self)
-        except (OSError, StorageFailed):
+        except OSError, StorageFailed:
             # After a failed write or fsync, a real node exits and its supervisor restarts it.
             # Usually the machine stays up, so the page cache survives.
             if not {"disk_error", "disk_full"} & set(self.sim.plan.kinds):

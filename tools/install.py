@@ -92,7 +92,7 @@ class Venv:
         program = "import sys; print(sys.prefix); print('%d.%d' % sys.version_info[:2])"
         try:
             result = subprocess.run([self.python, "-c", program], capture_output=True, check=True)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             return ""
         prefix, version = os.fsdecode(result.stdout).splitlines()
         return version if Path(prefix).resolve() == self.path.resolve() else ""
@@ -153,7 +153,7 @@ def is_complete(info: Path) -> bool:
             if size and (not found if name.startswith("..") else found != int(size)):
                 return False
         return bool(rows)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

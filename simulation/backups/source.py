@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dss.base.errors import Unavailable
 from dss.base.ids import LOCK_GROUP, META_GROUP
@@ -15,8 +15,6 @@ from simulation.backups.cluster import TIMEOUT_MS, Client, Cluster
 from simulation.simnode import SimNode
 
 TTL_MS: Final = 2_000
-
-_T = TypeVar("_T")
 
 
 class Killed(BaseException):
@@ -78,10 +76,10 @@ class SimSource:
             self._marked.discard(group)
             self._step(group, "end")
 
-    def _at_leader(self, group: int, start: Callable[[SimNode, Callable[[_T], None]], None]) -> _T:
+    def _at_leader[T](self, group: int, start: Callable[[SimNode, Callable[[T], None]], None]) -> T:
         """Start a request at the group's leader, until one attempt calls its callback in time."""
         cluster = self._cluster
-        results: list[_T] = []
+        results: list[T] = []
         retry_at_ms = 0.0
 
         def poll() -> bool:

@@ -11,7 +11,7 @@ is remembered.
 
 from collections import deque
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple, TypeVar, get_args
+from typing import Any, Final, NamedTuple, get_args
 
 from msgspec.structs import replace
 
@@ -31,7 +31,6 @@ _ON_OTHER: Final = ("depose", "disconnect", "follow")
 """The actions that a keeper executes on the server that is not to be the primary."""
 NAMES: Final = ("a", "b")
 EMPTY, OLD, WRITTEN = range(3)
-T = TypeVar("T")
 
 
 class Server(NamedTuple):
@@ -61,7 +60,7 @@ class State(NamedTuple):
     """Either "unsent", the server that has executed it, "acknowledged" or "abandoned"."""
 
 
-def _put(pair: tuple[T, T], index: int, value: T) -> tuple[T, T]:
+def _put[T](pair: tuple[T, T], index: int, value: T) -> tuple[T, T]:
     return (pair[0], value) if index else (value, pair[1])
 
 

@@ -37,7 +37,7 @@ class Call(msgspec.Struct):
         return (self.command.session, seq) if seq else None
 
 
-Task = Generator[float | Call, Response, None]
+Task = Generator[float | Call, Response]
 """A generator that acts as one task of a client. It yields a sleep time in ms, or a `Call`."""
 
 

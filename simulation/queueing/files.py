@@ -51,7 +51,7 @@ def _read(disk: SimFiles, gid: int, name: str) -> Payloads | None:
     """Return the payloads in a file, or None if it is lost or damaged."""
     try:
         return decode_file(gid, disk.contents(name))[2]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

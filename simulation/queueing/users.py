@@ -58,7 +58,7 @@ WAITING_MAX: Final = 60
 OLD_RECEIPTS: Final = 50
 
 Result = tuple[int, Any]
-User = Generator[float | msgspec.Struct, Result, None]
+User = Generator[float | msgspec.Struct, Result]
 Deliveries = tuple[tuple[int, int], ...]
 
 

@@ -36,7 +36,9 @@ class Probe:
     def submit(self, commands: list[msgspec.Struct]) -> int:
         """Send one batch of commands, and return its size."""
         rids = range(1, len(commands) + 1)
-        items = b"".join(map(self._node.machine(self._gid).codec.encode_item, rids, commands))
+        items = b"".join(
+            map(self._node.machine(self._gid).codec.encode_item, rids, commands, strict=False)
+        )
         self._node.host.forwarder.submit(self._gid, rids, items, commands, self)
         return len(items)
 

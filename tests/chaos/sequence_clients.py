@@ -195,7 +195,7 @@ class Clients:
         operations.append(pending)
         try:
             await self._clients[user].cache.set(key, value)
-        except (NoQuorum, Overloaded, Unavailable):  # These promise that the write had no effect.
+        except NoQuorum, Overloaded, Unavailable:  # These promise that the write had no effect.
             operations.remove(pending)
             raise
         operations.remove(pending)

@@ -52,7 +52,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
-) -> Generator[None, Any, None]:
+) -> Generator[None, Any]:
     """Assign the tests to shards round-robin, so that each shard gets a part of each slow file."""
     config.stash[COLLECTED] = list(items)
     yield

@@ -7,16 +7,14 @@ take minutes on a busy machine.
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from tools.cluster.polling import wait_until
 
-__all__ = ["T", "run", "until", "wait_until"]
-
-T = TypeVar("T")
+__all__ = ["run", "until", "wait_until"]
 
 
-def run(
+def run[T](
     awaitable: Awaitable[T],
     timeout_s: float | None = 60.0,
     *,

@@ -9,7 +9,7 @@ from typing import Any
 
 from dss.base.ids import LOCK_GROUP
 from tools.cluster.http import request
-from tools.cluster.polling import T, wait_until
+from tools.cluster.polling import wait_until
 from tools.cluster.ports import free_base_port
 
 ROLE_OFFSET = {"lock": 0, "queue": 10, "cache": 20}
@@ -61,7 +61,7 @@ class LocalCluster(ABC):
         place = ["--base-port", str(self.base_port), "--data-dir", str(self.data_dir)]
         return [sys.executable, "-m", "dss.cli.main", "up", *counts, *place, *["--tls"] * self.tls]
 
-    def until(
+    def until[T](
         self, condition: Callable[[], T | None], description: str, timeout_s: float = 30
     ) -> T:
         """Call `wait_until`, and add every node's log to a failure."""

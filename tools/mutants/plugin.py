@@ -28,7 +28,7 @@ def _record(**fields: object) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, Any, None]:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, Any]:
     yield
     if selected := json.loads((FOLDER / "selected").read_text()):
         by_id = {item.nodeid: item for item in items}

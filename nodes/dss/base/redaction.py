@@ -15,10 +15,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache, wraps
 from types import CodeType, FrameType, FunctionType, TracebackType
-from typing import Any, Final, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
+from typing import Any, Final, cast
 
 MASK: Final = "***"
 # A match stops where the next could start, so the time is linear for any text that a client sends.
@@ -86,7 +83,7 @@ class Secret(str):
         return str, (str(self),)
 
 
-def conceal(settings: T, is_secret: bool = False) -> T:
+def conceal[T](settings: T, is_secret: bool = False) -> T:
     """Return an equal copy of `settings` in which credentials and URLs with logins are `Secret`."""
     copy: Any = settings
     if isinstance(settings, str) and (is_secret or "@" in settings.partition("://")[2]):
@@ -111,7 +108,7 @@ def repr_without(record: Any, *secrets: str) -> str:
 # --- tracebacks -------------------------------------------------------------------------------
 
 
-def scrubbed(function: F) -> F:
+def scrubbed[F: Callable[..., Any]](function: F) -> F:
     """Decorate a function or coroutine function, so that `scrub` applies to whatever it raises."""
 
     def call(*args: Any, **kwargs: Any) -> Any:

@@ -22,7 +22,7 @@ def unacknowledged_bytes(sock: Any) -> int:
             import termios
 
             fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, size)
-        except (ImportError, ValueError):  # Python lacks the modules, or the socket is closed
+        except ImportError, ValueError:  # Python lacks the modules, or the socket is closed
             pass
         except OSError as error:
             if error.errno is None:  # raised by a signal handler

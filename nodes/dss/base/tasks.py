@@ -18,12 +18,9 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from dss.base.backoff import Backoff
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 RESTART_BACKOFF: Final = Backoff(0.1, 5.0)
 """The first retry comes soon, because the loop may renew a lease."""
@@ -48,7 +45,7 @@ def on_essential_failure(listener: Callable[[str], object]) -> Iterator[None]:
             _listeners.remove(listener)
 
 
-def essential(function: F) -> F:
+def essential[F: Callable[..., Any]](function: F) -> F:
     """Make any error of a task's, thread's or timer's function end the process."""
 
     @functools.wraps(function)
@@ -64,7 +61,7 @@ def essential(function: F) -> F:
     return cast(F, in_task if inspect.iscoroutinefunction(function) else in_thread)
 
 
-def supervised(function: F) -> F:
+def supervised[F: Callable[..., Any]](function: F) -> F:
     """Call a coroutine function, or a thread's function, again after each error until it returns.
 
     The function starts from its first line, so it must keep what it cannot lose outside its local
@@ -84,7 +81,7 @@ def supervised(function: F) -> F:
     return cast(F, in_task if inspect.iscoroutinefunction(function) else in_thread)
 
 
-async def _supervise_task(name: str, run: Callable[[], Awaitable[T]]) -> T:
+async def _supervise_task[T](name: str, run: Callable[[], Awaitable[T]]) -> T:
     failures = _Failures(name)
     with _fatal_errors(name):
         while True:
@@ -99,7 +96,7 @@ async def _supervise_task(name: str, run: Callable[[], Awaitable[T]]) -> T:
             await asyncio.sleep(failures.backoff_s())
 
 
-def _supervise_thread(name: str, run: Callable[[], T]) -> T:
+def _supervise_thread[T](name: str, run: Callable[[], T]) -> T:
     failures = _Failures(name)
     with _fatal_errors(name):
         while True:
@@ -259,7 +256,7 @@ class TaskSet:
     def __iter__(self) -> Iterator[asyncio.Task[Any]]:
         return iter(tuple(self._tasks))
 
-    def spawn(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
         """Run `work` in a new task on the running loop."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks[task] = None

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
@@ -44,7 +44,6 @@ ON_INTERVAL_S: Final = 1.0
 
 Meta = dict[str, Any]
 """A task's state, with its result or exception."""
-T = TypeVar("T")
 
 _log = logging.getLogger("dss.client")
 
@@ -128,7 +127,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             return None
         return max(expires, CACHE_TTL_MS_MIN / 1_000)
 
-    def retrying(self, request: Callable[..., T], *args: Any, **options: Any) -> T:
+    def retrying[T](self, request: Callable[..., T], *args: Any, **options: Any) -> T:
         """Return the result of a cache request. Outside a worker, `retry_policy` applies."""
         if in_main_loop.get() and (backlog := Backlog.current()):
             return cast("T", backlog.call(partial(wait_out, request, *args, **options)))

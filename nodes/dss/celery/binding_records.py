@@ -5,7 +5,7 @@ Each binding is one message in a paused queue, which clients only peek at.
 
 from collections.abc import Callable, Set
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -17,10 +17,8 @@ from dss.client.queues.queue import Queue, requests_of
 CELERY_BINDINGS_MAX: Final = 10_000
 """The recorded bindings of one Celery namespace. A client reads them all to rebuild an exchange."""
 
-T = TypeVar("T")
 
-
-class Records(Generic[T]):
+class Records[T]:
     """A set of structs of the type `kind`. Clients that add one at the same time each store it."""
 
     def __init__(self, queue: Queue, kind: type[T]) -> None:

@@ -151,7 +151,7 @@ class Bindings:
         """Return True if a control queue of this exchange is being consumed."""
         try:
             queues = await self._queues()
-        except (Forbidden, OlderNode):
+        except Forbidden, OlderNode:
             return False
         for name, consumers in queues.items():
             if consumers and name.endswith(f".{exchange}") and f".reply.{exchange}" not in name:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import kombu
@@ -57,8 +57,6 @@ COMMAND_S: Final = 15.0
 """How long a control command is retried. Workers restore a lost binding within this time."""
 _RPC_QUEUE: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f-]{17}")
 """The name of the queue in which one thread of one process receives its `rpc://` results."""
-
-T = TypeVar("T")
 
 
 def _is_broadcast(exchange: str) -> bool:
@@ -150,11 +148,11 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     def client(self) -> QueueLengths:
         return QueueLengths(self)
 
-    def _run(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any, **options: Any) -> T:
+    def _run[T](self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any, **options: Any) -> T:
         self._connection.check_process()
         return self._connection.dss.run(lambda _: work(*args, **options))
 
-    def _run_waiting(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+    def _run_waiting[T](self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
         """Run `work` like `_run`, but in a task wait out an outage."""
         self._connection.check_process()  # Waiting would not end this error.
         return wait_out(lambda: self._run(work, *args))

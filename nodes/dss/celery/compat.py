@@ -110,7 +110,7 @@ def _attributes_of(path: str) -> set[str]:
     """Return the attributes of a module or class, including the names in its constructors."""
     try:
         owner = resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return set()
     names = set(dir(owner))
     for base in getattr(owner, "__mro__", ()):

@@ -194,7 +194,7 @@ def _has_json_form(value: object) -> bool:
     if not isinstance(value, str | int | None):
         try:
             json.dumps(value)
-        except (TypeError, ValueError, RecursionError):
+        except TypeError, ValueError, RecursionError:
             return False
     return True
 
@@ -231,7 +231,7 @@ def _parse_json(text: bytes) -> Any:
     if b"__type__" not in text:  # kombu's mark for a date or another registered type
         try:
             return msgspec.json.decode(text)
-        except (msgspec.DecodeError, ValueError):  # such as NaN, or a lone surrogate
+        except msgspec.DecodeError, ValueError:  # such as NaN, or a lone surrogate
             pass
     return json.loads(text)
 

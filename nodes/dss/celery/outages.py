@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from dss.base.backoff import Backoff
 from dss.celery.settings import OUTAGE
@@ -28,7 +28,6 @@ ACKNOWLEDGED_GRACE_S: Final = 30.0
 LOG_S: Final = 30.0
 """How often a waiting request is logged, so that a long outage does not flood the log."""
 
-T = TypeVar("T")
 
 _log = logging.getLogger("dss.client")
 
@@ -52,7 +51,7 @@ waiter: Final[ContextVar[Waiter | None]] = ContextVar("dss_celery_waiter", defau
 in_main_loop: Final = ContextVar("dss_celery_in_main_loop", default=False)
 
 
-class bound(Generic[T]):
+class bound[T]:
     """Sets a context variable for the duration of a block."""
 
     def __init__(self, variable: ContextVar[T], value: T) -> None:
@@ -66,7 +65,7 @@ class bound(Generic[T]):
         self._variable.reset(self._token)
 
 
-def wait_out(request: Callable[..., T], /, *args: Any, **options: Any) -> T:
+def wait_out[T](request: Callable[..., T], /, *args: Any, **options: Any) -> T:
     """Return the result of an idempotent request. A `waiter` retries it until the outage ends."""
     caller = waiter.get()
     if caller is None:

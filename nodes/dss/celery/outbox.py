@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from celery.exceptions import ImproperlyConfigured
 
@@ -32,7 +32,6 @@ EVENTS_LINGER_S: Final = 0.02
 REPLY_S: Final = 300.0
 """The TTL of a reply to a control command. A large one stays in the cache if nobody reads it."""
 
-T = TypeVar("T")
 
 dedup_scope: Final[ContextVar[Iterator[str] | None]] = ContextVar(
     "dss_celery_dedup_scope", default=None
@@ -146,7 +145,7 @@ class Queues:
             if (other := self._unchecked.pop()) not in self.declared:
                 await warn_if_missing(self[other])
 
-    async def creating(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def creating[T](self, name: str, request: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `request`. If its queue is missing, create the queue and retry."""
         if name in self._incomplete:
             await self._prepare(name)

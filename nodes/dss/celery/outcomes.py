@@ -103,7 +103,7 @@ def _snooze(request: Any, snooze: Snooze) -> None:
             with bound(waiter, Waiter(_is_stopping, ACKNOWLEDGED_GRACE_S)):
                 again.apply_async(**{SNOOZED: True})
         request.send_event("task-retried", exception=str(snooze), traceback=None)
-    except (Exception, Abandoned):  # As in `Task.retry`, a task that cannot be sent again fails.
+    except Exception, Abandoned:  # As in `Task.retry`, a task that cannot be sent again fails.
         request.on_failure(ExceptionInfo())
     finally:
         state.task_ready(request)

@@ -128,7 +128,7 @@ def without_login(url: str) -> str:
 def _parse(url: str) -> dict[str, Any]:
     try:
         fields: dict[str, Any] = parse_url(url)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         fields = {}
     # The message does not quote the URL, because a malformed URL may have its token anywhere.
     if "://" not in url or not fields or not fields.keys() <= _URL_FIELDS:

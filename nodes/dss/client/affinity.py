@@ -49,7 +49,7 @@ def in_direct_call() -> bool:
 
 
 @types.coroutine
-def to_io_thread() -> Generator[None, None, None]:
+def to_io_thread() -> Generator[None]:
     """Move a direct call to the client's event loop. Do nothing in any other coroutine."""
     if in_direct_call():
         yield

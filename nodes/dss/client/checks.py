@@ -5,7 +5,7 @@ The nodes validate every request again.
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Final, TypeAlias
+from typing import Final
 
 from dss.base.errors import Invalid
 from dss.base.limits import (
@@ -19,7 +19,7 @@ from dss.base.limits import (
 )
 from dss.base.names import has_dot_segment
 
-Duration: TypeAlias = float | timedelta
+type Duration = float | timedelta
 """A length of time: a number of seconds, or a timedelta."""
 
 _TTL_S_MIN: Final = SESSION_TTL_MS_MIN / 1_000

@@ -13,7 +13,7 @@ import ssl
 from collections.abc import AsyncIterator, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import ref
 
 from dss.base.bearer import authorization, require_single_line
@@ -64,8 +64,6 @@ DEFAULT_TTL_S = SESSION_TTL_MS_DEFAULT / 1_000
 _LOCK_STREAM = "/v1/locks:stream"
 _QUEUE_STREAM = "/v1/queues:stream"
 _CACHE_STREAM = "/v1/cache:stream"
-
-C = TypeVar("C", bound=Channel)
 
 
 class Client:
@@ -330,7 +328,7 @@ class Connection(AsyncOnly):
             nodes = Nodes(http, endpoints, tls)
             origins[nodes] = Origin(ref(affinity.loop), os.getpid(), is_default)
 
-            def channel_to(kind: type[C], policy: RoutingPolicy) -> C:
+            def channel_to[C: Channel](kind: type[C], policy: RoutingPolicy) -> C:
                 return kind(policy, HttpTransport(policy.role, http, nodes), affinity, direct)
 
             lock_stream = Stream(

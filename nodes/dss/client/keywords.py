@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from os import PathLike
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 from dss.client.checks import Duration
 from dss.client.rate import Rate
 
-Scalar = TypeVar("Scalar", bound=str | int | float | None)
+type Scalar = str | int | float | None
 """A type that JSON leaves unchanged, so that a task's result has it even with `convert=False`."""
 
 

@@ -8,11 +8,9 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache, wraps
-from typing import Any, Final, NamedTuple, NewType, TypeVar, cast, get_args
+from typing import Any, Final, NamedTuple, NewType, cast, get_args
 
 import msgspec
-
-T = TypeVar("T")
 
 _VERSION_MIN: Final = (2, 11)
 """The first release that can validate a field by its name although it has an alias."""
@@ -29,7 +27,7 @@ class _Validator(NamedTuple):
     """Aliases are accepted only if the JSON has one of these keys. None always accepts them."""
 
 
-def cached_by_type(function: Callable[[Any], T]) -> Callable[[Any], T]:
+def cached_by_type[T](function: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache the results of a function whose argument is an annotation."""
     cached = lru_cache(maxsize=1_024)(function)
 

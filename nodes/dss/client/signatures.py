@@ -1,7 +1,7 @@
 """Signatures of user functions, for the decorators that bind their arguments."""
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
@@ -13,16 +13,12 @@ def signature_of(
 ) -> inspect.Signature:
     """Return the function's signature, even if its annotations cannot be resolved.
 
-    Since Python 3.14, `inspect.signature` evaluates lazy annotations. That raises NameError for a
-    type that is imported under `TYPE_CHECKING` or defined later. Such names become `ForwardRef`s.
+    By default, `inspect.signature` evaluates annotations. That raises NameError for a type
+    that is imported under `TYPE_CHECKING` or defined later. Such names become `ForwardRef`s.
     """
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(
-            function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
-        )
-    return inspect.signature(function, follow_wrapped=follow_wrapped)
+    return inspect.signature(
+        function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+    )
 
 
 def resolved(

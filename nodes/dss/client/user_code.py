@@ -11,11 +11,9 @@ from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import partial
 from threading import Semaphore
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dss.client.affinity import in_direct_call
-
-T = TypeVar("T")
 
 
 class WaitingThread:
@@ -49,7 +47,7 @@ class WaitingThread:
                 except Exception as error:
                     future.set_exception(error)
 
-    def submit(self, function: Callable[[], T]) -> Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> Future[T]:
         """Pass a job to the waiting thread."""
         future: Future[T] = Future()
         self._jobs.append((function, future))
@@ -66,7 +64,7 @@ class WaitingThread:
 waiting_thread: Final[ContextVar[WaitingThread | None]] = ContextVar("dss-waiting", default=None)
 
 
-async def run_user_code(function: Callable[..., T], *args: Any, is_slow: bool = False) -> T:
+async def run_user_code[T](function: Callable[..., T], *args: Any, is_slow: bool = False) -> T:
     """Call `function` in the caller's thread. With `is_slow`, never call it on an event loop."""
     if in_direct_call():
         return function(*args)
@@ -76,7 +74,7 @@ async def run_user_code(function: Callable[..., T], *args: Any, is_slow: bool = 
     return await asyncio.to_thread(function, *args) if is_slow else function(*args)
 
 
-def run_on_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+def run_on_loop[T](work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
     """Run a coroutine on another thread's loop, and its application's code in this thread."""
     signals = Semaphore(0)
     thread = WaitingThread(signals.release, signals.acquire)

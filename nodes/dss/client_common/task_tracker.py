@@ -191,7 +191,7 @@ class TaskTracker:
                     delay_s = GRACE_S
                 elif is_search != (not task.message_id):
                     delay_s, task.lookups = 0.0, 0
-        except (DssError, TimeoutError):  # The nodes are down or old, or the token is too narrow.
+        except DssError, TimeoutError:  # The nodes are down or old, or the token is too narrow.
             delay_s = SEARCH_BACKOFF.delay_s(task.lookups)
         finally:
             task.due_s = monotonic() + delay_s
@@ -235,7 +235,7 @@ class TaskTracker:
 
         try:
             state = self._client.run(look_up)
-        except (DssError, TimeoutError):
+        except DssError, TimeoutError:
             self._may_block_at_s = monotonic() + LOOKUP_S
             return False
         if state != "running":
@@ -263,7 +263,7 @@ class TaskTracker:
         try:
             async with asyncio.timeout_at(deadline_s):
                 queue, status = await _search(client, task_id, [task.queue, *queues], stored=True)
-        except (DssError, TimeoutError):  # Lookups by message id may still work.
+        except DssError, TimeoutError:  # Lookups by message id may still work.
             self._may_block_for_search_at_s = monotonic() + LOOKUP_S
             return "unknown"
         # This is a token bucket, which is full after `LOOKUP_S` without a search.

@@ -40,7 +40,7 @@ def _dss_caches() -> dict[str, dict[str, Any]]:
 def _is_dss(cache: dict[str, Any]) -> bool:
     try:
         return issubclass(import_string(cache["BACKEND"]), import_string("dss.django.DssCache"))
-    except (ImportError, KeyError, TypeError):  # Django reports these when the cache is used.
+    except ImportError, KeyError, TypeError:  # Django reports these when the cache is used.
         return False
 
 

@@ -2,13 +2,11 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dss.base.redaction import scrub
 from dss.django.call_sites import warn_once
 from dss.django.scrubbing import inherited
-
-C = TypeVar("C", bound=type)
 
 _POSITIONS: Final = {
     "add": 4, "clear": 0, "decr": 3, "delete": 3, "delete_many": 2, "delete_pattern": 3,
@@ -27,7 +25,7 @@ _REFUSAL: Final = (
 )
 
 
-def accept_client_argument(cls: C) -> C:
+def accept_client_argument[C: type](cls: C) -> C:
     """Decorate a cache class, so that its methods accept `client=None` and refuse a real client.
 
     The methods also scrub their errors, so that they need no second wrapper from `scrubbed`.

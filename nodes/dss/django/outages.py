@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import lru_cache, wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from django.conf import settings
 
@@ -12,12 +12,11 @@ from dss.base.errors import DssError
 from dss.base.redaction import scrub
 from dss.client.redis_errors import CONNECTION_ERRORS, add_redis_bases
 
-F = TypeVar("F", bound=Callable[..., Any])
 WARNING_INTERVAL_S: Final = 60
 _log = logging.getLogger("dss.django")
 
 
-def raises_outage(method: F) -> F:
+def raises_outage[F: Callable[..., Any]](method: F) -> F:
     """Decorate a method, so that handlers for redis-py's errors catch its outages."""
 
     @wraps(method)
@@ -31,7 +30,7 @@ def raises_outage(method: F) -> F:
     return cast("F", call)
 
 
-def may_ignore_outage(method: F) -> F:
+def may_ignore_outage[F: Callable[..., Any]](method: F) -> F:
     """Decorate a cache method like `raises_outage`. With IGNORE_EXCEPTIONS, it returns None."""
 
     @wraps(method)

@@ -3,14 +3,12 @@
 import inspect
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from dss.base.redaction import scrubbed
 
-C = TypeVar("C", bound=type)
 
-
-def scrub_methods(*names: str) -> Callable[[C], C]:
+def scrub_methods[C: type](*names: str) -> Callable[[C], C]:
     """Return a class decorator that scrubs these methods, and async variants such as `aget`."""
 
     def decorate(cls: C) -> C:

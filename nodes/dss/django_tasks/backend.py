@@ -241,7 +241,7 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
 
         try:
             newest = self.client.run(search)
-        except (DssError, TimeoutError):
+        except DssError, TimeoutError:
             return record, Sighting(seen.queue) if status.state == "unknown" else seen
         if newest.id in (None, record.message_id):
             return record, seen

@@ -127,7 +127,7 @@ class _Execution:
         message, now_s = attempt.message, time.time()
         try:
             submission = msgspec.json.decode(message.headers[DJANGO_HEADER], type=Submission)
-        except (KeyError, msgspec.DecodeError):  # a schedule or another program has sent it
+        except KeyError, msgspec.DecodeError:  # a schedule or another program has sent it
             submission = Submission(secrets.token_hex(16), now_s, int(self._task.priority))
         record = Record(submission, attempt.name, args, kwargs, attempt.queue, message.id)
         earlier = None

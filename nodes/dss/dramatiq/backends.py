@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from dramatiq.encoder import Encoder
@@ -43,7 +43,6 @@ CHECK_S: Final = 0.5
 WRITE_IDS_MAX: Final = 64
 """How many of its latest writes a counter remembers, for a writer whose response was lost."""
 
-T = TypeVar("T")
 
 _log = logging.getLogger("dss.client")
 
@@ -79,7 +78,7 @@ class _WriteForgotten(Indeterminate):
     """A counter has had too many writes to tell whether it includes an unconfirmed one."""
 
 
-def _retrying(request: Callable[[], T]) -> T:
+def _retrying[T](request: Callable[[], T]) -> T:
     """Return the result of an idempotent request, and retry it during an outage."""
     in_worker = isinstance(threading.current_thread(), WorkerThread)
     deadline_s, retries = clock_s() + RETRY_S, count()

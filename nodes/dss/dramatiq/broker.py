@@ -19,7 +19,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping
 from functools import lru_cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from dramatiq import Message, Middleware
@@ -74,7 +74,6 @@ _QUEUES_KEPT_MAX: Final = 256
 _NEVER_MERGED: Final = ("eta", "group_completion_uuid", "on_failure", "on_success", "pipe_target")
 """The options of a message that is requeued, or that has successors, which a merge would lose."""
 
-T = TypeVar("T")
 
 _brokers: Final[WeakSet[DssBroker]] = WeakSet()
 
@@ -508,7 +507,7 @@ class DssBroker(Broker):
                     raise QueueJoinTimeout(queue_name)
                 time.sleep(interval / 1_000)
 
-    def ask(
+    def ask[T](
         self,
         queue_name: str,
         work: Callable[[Queue], Coroutine[Any, Any, T]],

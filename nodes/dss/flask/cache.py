@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import lru_cache, partial, wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from urllib.parse import quote
 from weakref import WeakSet
 
@@ -26,8 +26,6 @@ from dss.client.redis_errors import add_redis_bases, load_redis_errors
 from dss.client.sync.chunked_cache import ChunkedCache
 from dss.client.sync.shared import shared_client
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 PREFIX_BYTES_MAX: Final = NAME_BYTES_MAX // 2
 """A long key has its end replaced by a hash. Its prefix must stay intact for `clear`."""
 _OPTIONS: Final = ("ca_file", "cache_wait", "endpoints", "headers", "name", "near_cache", "token")
@@ -41,7 +39,7 @@ _unprefixed: Final[WeakSet[DssCache]] = WeakSet()
 """This process's caches that were created without a `key_prefix`."""
 
 
-def cache_call(method: F) -> F:
+def cache_call[F: Callable[..., Any]](method: F) -> F:
     """Let handlers for redis-py's errors catch an outage, and keep values out of error reports."""
 
     @wraps(method)

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Generator, Mapping
 from enum import Enum
 from itertools import count
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 
 class Database(Enum):
@@ -32,8 +32,8 @@ class Statement(NamedTuple):
     """If True, the result is the first value or None. Otherwise it is the count of changed rows."""
 
 
-Steps: TypeAlias = Generator[Statement, Any, None]
-Algorithm: TypeAlias = Callable[["Executor"], Steps]
+type Steps = Generator[Statement, Any]
+type Algorithm = Callable[["Executor"], Steps]
 
 PLACEHOLDERS: Final = {
     "qmark": "?",

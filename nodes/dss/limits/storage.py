@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import wraps
 from hashlib import sha256
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final
 
 from limits.aio import storage as aio
 from limits.storage import base
@@ -27,8 +27,6 @@ CONFLICT_BACKOFF: Final = Backoff(0.002, 0.1, jitter=True)
 MOVING_WINDOW_SLOTS: Final = 500
 """Bounds the size of a moving window. The hits of one slot are merged, and expire with the last."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _Hits = list[tuple[float, int]]
 """The Unix time and the cost of the hits in a moving window, oldest first."""
 
@@ -207,7 +205,7 @@ class DssStorage(
         self._client._run_direct(lambda client: client.cache._incr_existing(name, -amount))
 
 
-def _in_thread(
+def _in_thread[**P, T](
     method: Callable[Concatenate[DssStorage, P], T],
 ) -> Callable[..., Coroutine[Any, Any, T]]:
     @wraps(method)

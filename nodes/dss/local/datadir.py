@@ -146,7 +146,7 @@ class DataDir:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     return lock.read(_PID_CHARS_MAX).strip()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
         except OSError as error:
             raise self._inaccessible(error) from error

@@ -31,7 +31,7 @@ class Screen:
         try:
             "✔✘…".encode(encoding)
             self._success_mark, self._failure_mark, self._ellipsis = "✔", "✘", "…"
-        except (UnicodeEncodeError, LookupError):
+        except UnicodeEncodeError, LookupError:
             self._success_mark, self._failure_mark, self._ellipsis = "ok", "!!", "..."
 
     def line(self, text: str = "") -> None:

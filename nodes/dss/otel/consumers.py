@@ -118,7 +118,7 @@ def _aexit(leave: Function) -> Function:
 
 
 def _iter(iterate: Function) -> Function:
-    def call(self: BlockingConsumer) -> Generator[Message, None, None]:
+    def call(self: BlockingConsumer) -> Generator[Message]:
         iterations = _Iterations(self._inner)
         with closing(iterate(self)) as messages:
             try:

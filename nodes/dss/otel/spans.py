@@ -209,7 +209,7 @@ def untraced(method: Function) -> Function:
 def _wrap_generator(method: Function, start_span: Callable[[Any], Span]) -> Function:
     """Give a whole iteration one span, which is never current in the caller's loop body."""
 
-    async def iterate(self: Any, /, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+    async def iterate(self: Any, /, *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
         span = start_span(self) if is_enabled() else trace.INVALID_SPAN
         try:
             async with aclosing(method(self, *args, **kwargs)) as items:

@@ -3,7 +3,7 @@
 import warnings
 import weakref
 from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from sqlalchemy import Connection, Engine, Table, Transaction, TwoPhaseTransaction
 from sqlalchemy.orm import Session, scoped_session
@@ -27,10 +27,8 @@ if TYPE_CHECKING:  # Importing these needs greenlet.
         async_scoped_session,
     )
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Blocking: TypeAlias = "Session | scoped_session[Any] | Connection"
-Asynchronous: TypeAlias = "AsyncSession | async_scoped_session[Any] | AsyncConnection"
+type Blocking = "Session | scoped_session[Any] | Connection"
+type Asynchronous = "AsyncSession | async_scoped_session[Any] | AsyncConnection"
 
 
 class Outbox(OutboxBase):
@@ -82,12 +80,12 @@ class Outbox(OutboxBase):
         super().__init__(worker, keep)
 
     @overload
-    def send(
+    def send[**P](
         self, session: Blocking, task: SendableTask[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> str: ...
 
     @overload
-    def send(
+    def send[**P](
         self,
         session: Asynchronous,
         task: SendableTask[P, Any],
@@ -122,7 +120,7 @@ class Outbox(OutboxBase):
         rows = self._rows(calls)
         return self._insert_in(session, rows, lambda: [row.id for row in rows])
 
-    def _insert_in(self, session: Any, rows: list[NewRow], result: Callable[[], T]) -> Any:
+    def _insert_in[T](self, session: Any, rows: list[NewRow], result: Callable[[], T]) -> Any:
         def insert(blocking: Blocking) -> T:
             self._insert(blocking, rows)
             return result()

@@ -1,14 +1,12 @@
 """Fails the commit after a send that was not awaited. Python only warns, and the task is lost."""
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import event
 
 from dss.base.errors import Invalid
-
-T = TypeVar("T")
 
 
 class UnawaitedSends:
@@ -17,7 +15,7 @@ class UnawaitedSends:
     def __init__(self) -> None:
         self._pending = WeakKeyDictionary[Any, set[object]]()
 
-    def expect(self, session: Any, insert: Callable[[Any], T]) -> Coroutine[Any, Any, T]:
+    def expect[T](self, session: Any, insert: Callable[[Any], T]) -> Coroutine[Any, Any, T]:
         """Return a coroutine that calls `insert` with the blocking form of the session."""
         pending, marker = self._pending_in(session), object()
         pending.add(marker)

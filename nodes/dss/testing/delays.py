@@ -67,7 +67,7 @@ class DelaySkipper:
                 return None
             names = [name for name, counts in stats.items() if counts["delayed"]]
             return await self._release_next(client, await self._peek(client, names))
-        except (Conflict, Forbidden, Invalid, NotFound):
+        except Conflict, Forbidden, Invalid, NotFound:
             if self._skip == "all":
                 raise
             self._skip = "nothing"  # The token or the nodes do not allow it, so the test waits.

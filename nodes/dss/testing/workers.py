@@ -48,7 +48,7 @@ class _Run(Coroutine[Any, Any, None]):
     def close(self) -> None:
         pass
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from ()
 
 

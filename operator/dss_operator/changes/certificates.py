@@ -148,7 +148,7 @@ def issued_certificates(
     values, now = _stored_values(context.observed, authority_name(context.ref.name)), context.time
     try:
         ca = authority.authority_in(values[BUNDLE].encode(), values[CA_KEY].encode())
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return _new_authority(context, request, "there was none"), None
     bundle = pem.parse_bundle(ca.certificate.decode())
     # One rotation finishes before the next one starts, which bounds the size of the bundle.

@@ -62,6 +62,6 @@ async def _read_metadata(context: ReconcileContext, nodes: NodeClient) -> _Metad
             try:
                 state = await nodes.read(address, _STATE, context.token)
                 return msgspec.msgpack.decode(state, type=_Metadata)
-            except (NodeError, msgspec.DecodeError):
+            except NodeError, msgspec.DecodeError:
                 continue
     return None

@@ -442,7 +442,7 @@ def _parsed(verb: str, url: str, response: Response) -> Object:
         if verb == "watch" and response.status < 400:
             return {"items": list(map(json.loads, response.body.splitlines()))}
         body = json.loads(response.body) if response.body else {}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         body = {}
     if not isinstance(body, dict):
         body = {}

@@ -73,6 +73,6 @@ class StatusPoller:
         try:
             node = await self._nodes.get(pods[polled.member]["status"]["podIP"], "/v1/node", token)
             pair = msgspec.convert((node.get("store") or {}).get("pair"), PairStatus)
-        except (NodeError, msgspec.ValidationError):
+        except NodeError, msgspec.ValidationError:
             return polled
         return msgspec.structs.replace(polled, pair=pair)

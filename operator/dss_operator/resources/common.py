@@ -4,7 +4,7 @@ import logging
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -29,8 +29,6 @@ SUCCESSOR_WAIT_S: Final = 4.0
 """Delays the effect of a deletion until the next poll, which may find the renamed resource."""
 _NORMAL_REASONS: Final = ("AsDeclared", "Rotating", "Waiting")
 """The reasons whose Event is not a warning."""
-
-Spec = TypeVar("Spec", bound=ResourceSpec)
 
 
 class NotReady(Exception):
@@ -67,7 +65,7 @@ class Item:
         """Return a field of the spec, even if the rest of the spec cannot be parsed."""
         return self._spec.get(name, "")
 
-    def parse(self, kind: type[Spec]) -> Spec:
+    def parse[Spec: ResourceSpec](self, kind: type[Spec]) -> Spec:
         try:
             return msgspec.convert(with_defaults(msgspec.to_builtins(kind()), self._spec), kind)
         except msgspec.ValidationError as error:

@@ -51,7 +51,7 @@ class ScriptedQueue:
         errors = [(self.errors.get((op, receipt)) or [None]).pop(0) for receipt in receipts]
         if check and any(errors):
             raise next(filter(None, errors))
-        return list(map(Result, items, errors))
+        return list(map(Result, items, errors, strict=False))
 
     async def _request(self, op, *items, **options):
         return await self.settle(op, items, **options)

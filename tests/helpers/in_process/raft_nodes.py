@@ -92,7 +92,7 @@ class Process:
     def submit(self, sink, *idents):
         codec = self.machine.codec
         commands = [Add(ident) for ident in idents]
-        items = b"".join(map(codec.encode_item, idents, commands))
+        items = b"".join(map(codec.encode_item, idents, commands, strict=False))
         self.host.submit(GROUP, idents, items, commands, sink)
 
 

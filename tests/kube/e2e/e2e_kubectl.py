@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import yaml
 
@@ -22,7 +22,6 @@ ROOT: Final = Path(__file__).parents[3]
 BEGAN: Final = time.monotonic()
 CALL_S: Final = 60.0
 """The timeout of a kubectl call that does not wait for a condition."""
-_T = TypeVar("_T")
 Object = dict[str, Any]
 
 

@@ -70,7 +70,7 @@ class Subscriber:
                     if enough():
                         return
 
-    async def _pushes(self, url: str) -> AsyncGenerator[tuple[str, list[Event]], None]:
+    async def _pushes(self, url: str) -> AsyncGenerator[tuple[str, list[Event]]]:
         args = {"prefix": self.prefix, "since": self.index}
         async with (
             aiohttp.ClientSession() as http,

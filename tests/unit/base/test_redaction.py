@@ -87,7 +87,7 @@ def test_an_error_that_the_application_is_handling_is_unchanged():
     def fail_twice():
         try:
             asyncio.run(None)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             scrubbed(int)("text")
 
     assert captured(fail_twice).__context__.stack[-1].locals

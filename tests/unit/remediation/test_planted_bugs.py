@@ -106,7 +106,7 @@ def diagnose_cases_pass(module: ModuleType) -> bool:
         defaults = {"members": VOTERS, "policy": POLICY, "now_ms": NOW_MS, "groups": (1,)}
         try:
             [found] = module.diagnose(change(split_vote()), **(defaults | options))
-        except (KeyError, StopIteration, RuntimeError):
+        except KeyError, StopIteration, RuntimeError:
             return False
         if (found.state, found.candidate) != (state, candidate):
             return False

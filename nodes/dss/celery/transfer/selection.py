@@ -105,7 +105,7 @@ def priority_of(envelope: Envelope) -> int:
     """Return a message's priority as kombu reads it: 0 if it is missing or malformed."""
     try:
         return min(max(int(envelope.properties["priority"]), 0), MESSAGE_PRIORITY_MAX)
-    except (KeyError, OverflowError, TypeError, ValueError):
+    except KeyError, OverflowError, TypeError, ValueError:
         return 0
 
 

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -29,8 +29,6 @@ from dss.server.storage.manifest import digest
 BATCH_BYTES: Final = BODY_BYTES_MAX // 2
 ROUND_POSITIONS: Final = 2**36
 """With --again, positions start at the next multiple of this, so the partitions skip nothing."""
-
-_Item = TypeVar("_Item")
 
 
 class _Batch(NamedTuple):
@@ -214,7 +212,7 @@ def _batches(
         yield batch
 
 
-def _with_progress(items: Iterable[_Item], what: str) -> Iterator[_Item]:
+def _with_progress[Item](items: Iterable[Item], what: str) -> Iterator[Item]:
     show = progress_printer()
     for count, item in enumerate(items, 1):
         yield item

@@ -4,7 +4,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -20,8 +20,6 @@ from dss.server.storage.cache_files import SavedValue
 _RETRY_DELAY_S: Final = 0.5
 _BAD_DEAD_LETTER_QUEUE: Final = ("unknown_queue", "ordered_target", "limited_target")
 _HISTORY_SETTINGS: Final = ("history_ms", "history_max_bytes")
-
-_Value = TypeVar("_Value")
 
 
 class TargetQueue:
@@ -123,7 +121,7 @@ class TargetQueue:
         response = self._client.request("queue", "POST", path, raw=body, headers=headers)
         return msgspec.convert(response.json(), RestoreStatus)
 
-    def _retry(self, request: Callable[[], _Value]) -> _Value:
+    def _retry[Value](self, request: Callable[[], Value]) -> Value:
         deadline_s, is_first = time.monotonic() + self._wait_s, True
         while True:
             try:

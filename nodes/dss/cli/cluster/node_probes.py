@@ -119,7 +119,7 @@ def _probe(client: HttpClient, url: str) -> Probe | None:
             return None
         found |= {"id": str(refusal.document["node_id"]), "problems": problems}
         [found["problem"]] = problems.values()
-    except (CliError, KeyError, TypeError):
+    except CliError, KeyError, TypeError:
         return None
     return found
 

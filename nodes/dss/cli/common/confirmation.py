@@ -23,7 +23,7 @@ def _is_part_of_job() -> bool:
     """Return True if a script has started this process. A typed command leads its process group."""
     try:
         return os.tcgetpgrp(sys.stdin.fileno()) != os.getpid()
-    except (OSError, AttributeError):  # not the controlling terminal, or Windows
+    except OSError, AttributeError:  # not the controlling terminal, or Windows
         return False
 
 

@@ -58,7 +58,7 @@ class Shop:
         while not task.cancelling():
             try:
                 await activity()
-            except (Unauthenticated, Forbidden):
+            except Unauthenticated, Forbidden:
                 raise
             except DssError as error:
                 self.counts["errors"] += 1

@@ -61,6 +61,6 @@ def _continues(first: str, second: str) -> bool:
         _, end = json.JSONDecoder().raw_decode(both)
     except json.JSONDecodeError as error:
         return error.pos == len(both)
-    except (ValueError, RecursionError):  # too many digits, or nested too deeply
+    except ValueError, RecursionError:  # too many digits, or nested too deeply
         return False
     return end > len(first)

@@ -33,7 +33,7 @@ def send_lines(args: argparse.Namespace) -> int:
             queue = client.queue(args.queue)
             for batch in _batches(stdin_lines(args.format)):
                 progress.record(batch, _send(queue, progress.messages(batch)))
-    except (KeyboardInterrupt, OSError):  # OSError: standard output is closed or full
+    except KeyboardInterrupt, OSError:  # OSError: standard output is closed or full
         print(f"lines sent: at least {progress.read:,}", file=sys.stderr)
         raise
     finally:

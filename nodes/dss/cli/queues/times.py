@@ -44,7 +44,7 @@ def unix_ms(text: str) -> int:
         # Without this check, some Unix times would pass for a date without separators.
         if not text.isdigit():
             return max(0, round(1_000 * datetime.fromisoformat(text).timestamp()))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         pass
     raise argparse.ArgumentTypeError(
         f"expected an age such as 30min, 2h or 7d, or a time such as 2026-03-01T14:00; got {text}"

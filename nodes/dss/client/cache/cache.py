@@ -4,7 +4,7 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Final, Unpack, overload
 
 from dss.base.errors import Conflict, Invalid, NotFound, TooLarge
 from dss.base.limits import (
@@ -39,9 +39,6 @@ from dss.client.clock import now_s
 from dss.client.keywords import LoadKeywords
 from dss.client.transport.channel import Channel
 
-P = ParamSpec("P")
-T = TypeVar("T")
-D = TypeVar("D")
 _NOTHING: Final = object()
 _TTL_FROM: Final = ("now", "created")
 _log = logging.getLogger("dss.client")
@@ -80,10 +77,10 @@ class Cache:
     async def get(self, key: str, default: Any = None, *, type: None = None) -> Any: ...
 
     @overload
-    async def get(self, key: str, default: None = None, *, type: type[T]) -> T | None: ...
+    async def get[T](self, key: str, default: None = None, *, type: type[T]) -> T | None: ...
 
     @overload
-    async def get(self, key: str, default: D, *, type: type[T]) -> T | D: ...
+    async def get[D, T](self, key: str, default: D, *, type: type[T]) -> T | D: ...
 
     @overload
     async def get(self, key: str, default: Any = None, *, type: Any = None) -> Any: ...
@@ -114,7 +111,7 @@ class Cache:
         return default
 
     @overload
-    async def entry(self, key: str, *, type: type[T]) -> Entry[T] | None: ...
+    async def entry[T](self, key: str, *, type: type[T]) -> Entry[T] | None: ...
 
     @overload
     async def entry(self, key: str, *, type: Any = None) -> Entry | None: ...
@@ -242,7 +239,7 @@ class Cache:
     # --- single-flight loading ------------------------------------------------------------
 
     @overload
-    async def get_or_load(
+    async def get_or_load[T](
         self,
         key: str,
         load: Callable[[], NotNone | Awaitable[NotNone]],
@@ -252,7 +249,7 @@ class Cache:
     ) -> T: ...
 
     @overload
-    async def get_or_load(
+    async def get_or_load[T](
         self,
         key: str,
         load: Callable[[], object],
@@ -317,7 +314,7 @@ class Cache:
             return options.value_after(error, entry)
         return await self.loads.fill(options, claim, value)
 
-    def cached(
+    def cached[**P, T](
         self,
         key: str,
         *,
@@ -387,7 +384,7 @@ class Cache:
     # --- waiting for values ---------------------------------------------------------------
 
     @overload
-    async def wait_for(
+    async def wait_for[T](
         self, key: str, *, wait: Duration | None = None, after: str = "", type: type[T]
     ) -> Entry[T] | None: ...
 
@@ -412,7 +409,7 @@ class Cache:
         return (await self.wait_for_any({key: after}, wait=wait, type=type)).get(key)
 
     @overload
-    async def wait_for_any(
+    async def wait_for_any[T](
         self, keys: Iterable[str], *, wait: Duration | None = None, type: type[T]
     ) -> dict[str, Entry[T]]: ...
 
@@ -442,7 +439,7 @@ class Cache:
     # --- several keys ---------------------------------------------------------------------
 
     @overload
-    async def get_many(self, keys: Iterable[str], *, type: type[T]) -> dict[str, T]: ...
+    async def get_many[T](self, keys: Iterable[str], *, type: type[T]) -> dict[str, T]: ...
 
     @overload
     async def get_many(self, keys: Iterable[str], *, type: Any = None) -> dict[str, Any]: ...

@@ -19,7 +19,7 @@ from enum import Enum
 from functools import partial, update_wrapper
 from operator import attrgetter
 from string import Formatter
-from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, overload
+from typing import Any, Final, NamedTuple, overload
 from urllib.parse import quote
 
 from dss.base.errors import Invalid
@@ -37,9 +37,6 @@ from dss.client.cache.call_identity import (
 from dss.client.cache.single_flight import LoadOptions, Variant
 from dss.client.signatures import is_decorated, resolved, signature_of
 from dss.client.typed_values.conversion import check_type
-
-P = ParamSpec("P")
-R = TypeVar("R", covariant=True)
 
 _ENCODED: Final = re.compile(r"[^\w.-]")
 _SEPARATOR: Final = re.compile(r"[^\w.%!-]")
@@ -174,7 +171,7 @@ class CacheSpec(NamedTuple):
         return Template.of("/".join(f"{{{field}}}" for field in kept))
 
 
-class Cached(Generic[P, R]):
+class Cached[**P, R]:
     """A function whose results are cached. `client.cache.cached(…)` creates one.
 
     Example:

@@ -2,16 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from dss.base.errors import Invalid
 from dss.client import open_clients
 from dss.client.cache.cache import Cache
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.checks import Duration
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def _default_cache() -> Cache:
@@ -26,7 +23,7 @@ def _default_cache() -> Cache:
     )
 
 
-def cached(
+def cached[**P, T](
     key: str,
     *,
     ttl: Duration | None = None,

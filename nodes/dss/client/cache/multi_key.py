@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
 from dss.base.limits import (
@@ -21,7 +21,6 @@ from dss.client.affinity import to_io_thread
 from dss.client.cache.requests import CacheRequests
 from dss.client.errors import RETRYABLE, error_of
 
-T = TypeVar("T")
 SINGLE_REQUESTS_MAX: Final = 256
 """The most single-key requests in flight. Over HTTP, each needs a connection."""
 SINGLE_READS_MAX: Final = STREAM_OUTBOX_BYTES_MAX // VALUE_BYTES_MAX // 2
@@ -36,10 +35,10 @@ REFUSED: Final = (Conflict, Invalid, TooLarge)
 """The errors with which a node rejects a whole batch before executing any item."""
 UNKNOWN_STATUS: Final = 504
 
-Outcomes = Mapping[str, T | BaseException]
+type Outcomes[T] = Mapping[str, T | BaseException]
 
 
-class Request(NamedTuple, Generic[T]):
+class Request[T](NamedTuple):
     """Describes a batch cache operation and its single-key equivalent.
 
     Args:
@@ -61,7 +60,9 @@ class Request(NamedTuple, Generic[T]):
     idempotent: bool
 
 
-async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]) -> dict[str, T]:
+async def many[T](
+    requests: CacheRequests, request: Request[T], keys: Sequence[str]
+) -> dict[str, T]:
     """Perform the operation for all keys, and return the results by key.
 
     If any key fails, raise the first error, with all failed keys in its `extra["failed"]`.
@@ -80,7 +81,7 @@ async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]
     return checked({key: outcomes[key] for key in keys})
 
 
-def _batches(
+def _batches[T](
     request: Request[T], keys: Sequence[str], outcomes: dict[str, T | BaseException]
 ) -> Iterator[dict[str, Any]]:
     """Yield batches, each a dict from key to request item, that fit the request limits.
@@ -104,7 +105,7 @@ def _batches(
         yield batch
 
 
-async def _batch(
+async def _batch[T](
     requests: CacheRequests, request: Request[T], items: dict[str, Any]
 ) -> Outcomes[T]:
     if len(items) == 1:
@@ -131,7 +132,7 @@ async def _batch(
     return outcomes
 
 
-async def one_by_one(
+async def one_by_one[T](
     keys: Sequence[str], call: Callable[[str], Awaitable[T]], concurrency: int = SINGLE_REQUESTS_MAX
 ) -> Outcomes[T]:
     """Call `call` for each key, at most `concurrency` at a time, and return the outcomes."""
@@ -142,7 +143,7 @@ async def one_by_one(
     return outcomes
 
 
-async def _gather(
+async def _gather[T](
     call: Callable[[Any], Awaitable[T]], arguments: Sequence[Any]
 ) -> Sequence[T | BaseException]:
     """Call `call` with each argument concurrently, and return the results and errors in order."""
@@ -155,7 +156,7 @@ async def _gather(
         return [error]
 
 
-def checked(outcomes: Outcomes[T]) -> dict[str, T]:
+def checked[T](outcomes: Outcomes[T]) -> dict[str, T]:
     """Return the results, or raise the first error with all failed keys in `extra["failed"]`."""
     found: dict[str, T] = {}
     failed: dict[str, BaseException] = {}

@@ -300,6 +300,6 @@ def _shared(data: bytes, content_type: str) -> Any:
         return MUTABLE
     try:
         value = value_of(data, content_type)
-    except (MsgspecError, ValueError):  # the error is raised again when the copy is read
+    except MsgspecError, ValueError:  # the error is raised again when the copy is read
         return MUTABLE
     return value if type(value) in _IMMUTABLE else MUTABLE

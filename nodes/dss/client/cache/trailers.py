@@ -52,7 +52,7 @@ def _parse(blanks: bytes) -> Any:
     try:
         text = zlib.decompressobj(-zlib.MAX_WBITS).decompress(packed, HINTS_BYTES_MAX)
         return msgspec.json.decode(text, type=dict)
-    except (zlib.error, msgspec.DecodeError, RecursionError):
+    except zlib.error, msgspec.DecodeError, RecursionError:
         return None
 
 

@@ -7,7 +7,7 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 from uuid import UUID
 
 import msgspec
@@ -26,16 +26,6 @@ from dss.client.typed_values.reflection import declared_by, has_named_fields
 from dss.client.user_code import run_user_code
 from dss.client_common.charsets import decode_text
 
-if TYPE_CHECKING:  # With a default, a bare `Entry` is valid under strict checking.
-    from typing_extensions import TypeVar
-
-    V = TypeVar("V", default=Any, covariant=True)
-else:  # Before Python 3.13, a type variable cannot have a default.
-    from typing import TypeVar
-
-    V = TypeVar("V", covariant=True)
-
-T = TypeVar("T")
 _JSON: Final = "application/json"
 _BINARY: Final = (bytes, bytearray, memoryview)
 _TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
@@ -57,7 +47,7 @@ NotNone = _Scalar | Collection[Any] | _Dataclass | _PydanticModel | msgspec.Stru
 """The values that the cache stores, except None. Python's types have no negation."""
 
 
-class Entry(NamedTuple, Generic[V]):
+class Entry[V = Any](NamedTuple):
     """A cached value with its metadata.
 
     Example:
@@ -182,7 +172,7 @@ def value_of(data: bytes, content_type: str, type: Any = None, *, is_load: bool 
         raise TypeMismatch(str(error)) from None
 
 
-async def decoded(decode: Callable[..., T], type: Any, *source: Any) -> T:
+async def decoded[T](decode: Callable[..., T], type: Any, *source: Any) -> T:
     """Return `decode(*source, type)`, from the thread in which the type's validators may run."""
     if type is None or is_plain_type(type):
         return decode(*source, type)

@@ -1,9 +1,6 @@
 """Checks the functions that a lock handle decorates, for the asyncio and the blocking client."""
 
 import inspect
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def check_decorated(function: object, *, blocking: bool) -> None:
@@ -33,7 +30,7 @@ def check_decorated(function: object, *, blocking: bool) -> None:
         )
 
 
-def check_result(function: object, result: T) -> T:
+def check_result[T](function: object, result: T) -> T:
     """Return a blocking function's result, or raise TypeError if it is a coroutine.
 
     `check_decorated` cannot tell whether a plain wrapper of an `async def` function runs it.

@@ -75,7 +75,7 @@ class Election(AsyncOnly):
         holders = found["holders"]
         return _leader(holders[0], holders[0]["label"]) if holders else None
 
-    async def observe(self, *, every: Duration = 0.5) -> AsyncGenerator[Leader | None, None]:
+    async def observe(self, *, every: Duration = 0.5) -> AsyncGenerator[Leader | None]:
         """Yield the current leader and then every change, without end. None means no leader.
 
         Args:

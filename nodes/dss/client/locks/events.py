@@ -111,7 +111,7 @@ class LockEvents:
                             if not self._since:
                                 self._put(GAP)
                         self._take(text)
-        except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError, ValueError):
+        except aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError, ValueError:
             pass  # the caller tries the next node
         finally:
             was, self.connected = self.connected, False
@@ -134,7 +134,7 @@ class LockEvents:
         self._found.put_nowait(event)
 
 
-async def _events(content: aiohttp.StreamReader) -> AsyncGenerator[dict[str, str], None]:
+async def _events(content: aiohttp.StreamReader) -> AsyncGenerator[dict[str, str]]:
     """Parse a server-sent event stream, and yield the fields of each event."""
     fields: dict[str, str] = {}
     async for raw in content:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
 from types import TracebackType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from dss.base.errors import DssError
 from dss.client.context_managers import AsyncOnly
@@ -13,9 +13,6 @@ from dss.client.locks.decorators import check_decorated
 from dss.client.locks.held import Held
 from dss.client.locks.manager import Locks
 from dss.client.locks.wait import LockRequest
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class LockHandle(AsyncOnly):
@@ -62,7 +59,9 @@ class LockHandle(AsyncOnly):
         """Release the lock that `acquire_as` took for `doer`. Kept for compatibility."""
         return self._acquisitions.release(doer)
 
-    def __call__(self, function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    def __call__[**P, T](
+        self, function: Callable[P, Awaitable[T]]
+    ) -> Callable[P, Coroutine[Any, Any, T]]:
         """Decorate an `async def` function, so that each call runs while it holds the lock."""
         check_decorated(function, blocking=False)
 

@@ -85,7 +85,7 @@ class Locks:
                     raise
                 await asyncio.sleep(delay_s)
                 continue
-            except (Exception, asyncio.CancelledError):
+            except Exception, asyncio.CancelledError:
                 self.owners.free(owner, request.names)
                 raise
             try:

@@ -78,7 +78,7 @@ async def acquire_nested(
                 return await locks.acquire(request, owner)
             finally:
                 polling.cancel()
-    except (TimeoutError, LockTimeout):
+    except TimeoutError, LockTimeout:
         if found is None:
             raise
         raise found.error from None

@@ -273,7 +273,7 @@ class Heartbeats:
             try:
                 async with asyncio.timeout(LOOKUP_S):
                     status = await self._queue.call("task.status", request)
-            except (DssError, TimeoutError):
+            except DssError, TimeoutError:
                 return
             if status["state"] != "cancelled" and not status.get("cancelling"):
                 continue

@@ -11,7 +11,7 @@ from _thread import RLock  # unlike that of `threading`, gevent does not replace
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -53,7 +53,6 @@ CATCH_UP_S: Final = 1.0
 _OUTAGE: Final = (Indeterminate, *RETRYABLE)
 """The errors that mean that the queue nodes are temporarily unavailable or overloaded."""
 
-T = TypeVar("T")
 
 _log = logging.getLogger("dss.client")
 
@@ -68,7 +67,7 @@ def lease_seconds(lease: Duration | None) -> float:
     return lease
 
 
-async def retry_during_outage(queue: str, call: Callable[[], Awaitable[T]]) -> T:
+async def retry_during_outage[T](queue: str, call: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `call`, retrying for as long as the queue's nodes are unavailable.
 
     A send to a full queue is not retried. The caller may be that queue's consumer, and the queue

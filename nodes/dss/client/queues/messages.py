@@ -204,7 +204,7 @@ def _json_body(text: bytes) -> tuple[Any, bytes | None]:
     """Return `(decoded body, None)`, or `(None, text)` if `text` cannot be decoded as JSON."""
     try:
         return msgspec.json.decode(text), None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None, text
 
 

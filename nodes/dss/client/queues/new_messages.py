@@ -150,7 +150,7 @@ def compact_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
     else:
         try:
             field, bodies = "bodies_json", list(map(json_text, items))
-        except (TypeError, ValueError):  # `arguments_of` raises it again, with the item's index
+        except TypeError, ValueError:  # `arguments_of` raises it again, with the item's index
             return None
     size = (len(items) + 1) * _FRAME_BYTES + 4 * sum(map(len, bodies)) // 3
     return (field, bodies) if size <= BODY_BYTES_MAX else None

@@ -5,7 +5,7 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from dss.base.errors import Invalid
 from dss.base.limits import DELAY_MS_MAX, PAUSE_MS_MAX
@@ -23,7 +23,7 @@ _UNIX_S_MIN: Final = 10**9
 _UNITS_PER_S: Final = (10**9, 10**6, 10**3, 1)
 """The units of a Unix time, from nanoseconds to seconds. Its magnitude tells them apart."""
 
-Delay: TypeAlias = Duration | datetime | str | None
+type Delay = Duration | datetime | str | None
 """How long or until when to snooze."""
 
 
@@ -98,7 +98,7 @@ def _datetime_s(moment: datetime) -> float:
     """Return the seconds until `moment`. A naive datetime is local time, as for `Queue.send`."""
     try:
         return moment.timestamp() - time.time()
-    except (ValueError, OverflowError, OSError):  # The platform has no local time for that year.
+    except ValueError, OverflowError, OSError:  # The platform has no local time for that year.
         return moment.replace(tzinfo=UTC).timestamp() - time.time()
 
 

@@ -14,7 +14,7 @@ import os
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from dss.base.errors import (
     Conflict,
@@ -67,8 +67,6 @@ __all__ = [
     "TaskStatus", "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "connect",
     "report_progress",
 ]  # fmt: skip
-
-T = TypeVar("T")
 
 
 class Client(BlockingOnly):
@@ -216,14 +214,14 @@ class Client(BlockingOnly):
         finally:
             self._loop.run(_leave(opened))
 
-    def run(self, work: Callable[[aio.Client], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, work: Callable[[aio.Client], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the underlying asyncio client in its I/O thread, and return the result.
 
         `work` must not block, because that thread also keeps locks and message leases alive.
         """
         return self._loop.run(work(self._loop.expose_client()))
 
-    def _run_direct(self, work: Callable[[aio.Client], Coroutine[Any, Any, T]]) -> T:
+    def _run_direct[T](self, work: Callable[[aio.Client], Coroutine[Any, Any, T]]) -> T:
         """Run `work` like `run`, but as a direct call. See `LoopThread.run_direct`."""
         return self._loop.run_direct(work(self._loop.client))
 

@@ -30,7 +30,7 @@ try:
     import ctypes
 
     _recv: Any = ctypes.CDLL(None).recv if sys.platform == "linux" else None
-except (ImportError, OSError, AttributeError):  # Python is linked statically, or lacks ctypes
+except ImportError, OSError, AttributeError:  # Python is linked statically, or lacks ctypes
     _recv = None
 
 

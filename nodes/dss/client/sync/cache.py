@@ -8,7 +8,7 @@ iterating may block, as it does for a Django QuerySet or for `keys()`.
 
 from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Unpack, overload
 
 from dss.client.cache import cache as caches
 from dss.client.cache.cached import Cached, CacheSpec
@@ -17,10 +17,6 @@ from dss.client.cache.values import Entry, NotNone
 from dss.client.checks import Duration
 from dss.client.keywords import LoadKeywords
 from dss.client.sync.loop_thread import Wrapper
-
-P = ParamSpec("P")
-T = TypeVar("T")
-D = TypeVar("D")
 
 
 class Cache(Wrapper[caches.Cache]):
@@ -35,10 +31,10 @@ class Cache(Wrapper[caches.Cache]):
     def get(self, key: str, default: Any = None, *, type: None = None) -> Any: ...
 
     @overload
-    def get(self, key: str, default: None = None, *, type: type[T]) -> T | None: ...
+    def get[T](self, key: str, default: None = None, *, type: type[T]) -> T | None: ...
 
     @overload
-    def get(self, key: str, default: D, *, type: type[T]) -> T | D: ...
+    def get[D, T](self, key: str, default: D, *, type: type[T]) -> T | D: ...
 
     @overload
     def get(self, key: str, default: Any = None, *, type: Any = None) -> Any: ...
@@ -54,7 +50,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run_direct(cache.get(key, default, type=type))
 
     @overload
-    def entry(self, key: str, *, type: type[T]) -> Entry[T] | None: ...
+    def entry[T](self, key: str, *, type: type[T]) -> Entry[T] | None: ...
 
     @overload
     def entry(self, key: str, *, type: Any = None) -> Entry | None: ...
@@ -103,7 +99,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run_direct(self._inner.incr(key, by, ttl=ttl, ttl_from=ttl_from))
 
     @overload
-    def get_or_load(
+    def get_or_load[T](
         self,
         key: str,
         load: Callable[[], NotNone],
@@ -113,7 +109,7 @@ class Cache(Wrapper[caches.Cache]):
     ) -> T: ...
 
     @overload
-    def get_or_load(
+    def get_or_load[T](
         self,
         key: str,
         load: Callable[[], object],
@@ -165,7 +161,7 @@ class Cache(Wrapper[caches.Cache]):
             return options.value_after(error, entry)
         return self._loop.run(loads.fill(options, claim, value))
 
-    def cached(
+    def cached[**P, T](
         self,
         key: str,
         *,
@@ -207,7 +203,7 @@ class Cache(Wrapper[caches.Cache]):
         self._loop.run(self._inner.give_back(key, claim))
 
     @overload
-    def wait_for(
+    def wait_for[T](
         self, key: str, *, wait: Duration | None = None, after: str = "", type: type[T]
     ) -> Entry[T] | None: ...
 
@@ -223,7 +219,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run(self._inner.wait_for(key, wait=wait, after=after, type=type))
 
     @overload
-    def wait_for_any(
+    def wait_for_any[T](
         self, keys: Iterable[str], *, wait: Duration | None = None, type: type[T]
     ) -> dict[str, Entry[T]]: ...
 
@@ -244,7 +240,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run(self._inner.wait_for_any(versions, wait=wait, type=type))
 
     @overload
-    def get_many(self, keys: Iterable[str], *, type: type[T]) -> dict[str, T]: ...
+    def get_many[T](self, keys: Iterable[str], *, type: type[T]) -> dict[str, T]: ...
 
     @overload
     def get_many(self, keys: Iterable[str], *, type: Any = None) -> dict[str, Any]: ...

@@ -11,7 +11,7 @@ until they expire, or until any process writes a large value (chunk_index.py).
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dss.base.errors import DssError, Forbidden, TooLarge
 from dss.base.limits import CHUNKED_VALUE_BYTES_MAX, VALUE_BYTES_MAX
@@ -23,7 +23,6 @@ from dss.client.cache.values import Entry
 from dss.client.sync import Client
 from dss.client.sync.chunk_index import ChunkIndex
 
-T = TypeVar("T")
 READ_ATTEMPTS_MAX: Final = 8
 """A value that is replaced during this many consecutive reads counts as a miss."""
 SEEN_KEYS_MAX: Final = 4_096
@@ -192,7 +191,7 @@ class ChunkedCache:
             self._index.sweep()
         return max(0, deleted - internal)
 
-    def _write_large(
+    def _write_large[T](
         self, write: Callable[..., T], key: str, value: Any, ttl: float | None, **options: Any
     ) -> T:
         staged: dict[str, bytes] = {}

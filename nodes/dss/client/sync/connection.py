@@ -257,7 +257,7 @@ class BlockingConnection(FrameParser):
         for message in self._messages:
             try:
                 responses = decode_responses(message)
-            except (msgspec.MsgspecError, UnicodeDecodeError):
+            except msgspec.MsgspecError, UnicodeDecodeError:
                 raise BrokenError("the response is malformed") from None
             for request_id, status, body in responses:
                 if request_id == REQUEST_ID:

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial, wraps
 from types import TracebackType
-from typing import ParamSpec, TypeVar
 
 from dss.base.errors import DssError
 from dss.client.checks import Duration
@@ -24,8 +23,6 @@ from dss.client.locks.held import LockLost
 from dss.client.sync.concurrency import in_background
 from dss.client.sync.loop_thread import LoopThread, Wrapper
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _log = logging.getLogger("dss.client")
 
 
@@ -202,7 +199,7 @@ def _release(
         loop.run(acquisitions.finish_release(inner, fast))
 
 
-class _Holding(Wrapper[T], BlockingOnly):
+class _Holding[T](Wrapper[T], BlockingOnly):
     """A base for blocking lock handles, which ensures that Ctrl-C never leaves a lock held.
 
     A KeyboardInterrupt between acquiring the lock and entering the caller's `with` block would leak
@@ -288,7 +285,7 @@ class LockHandle(_Holding[handles.LockHandle]):
             self._finish_release(fast)
             raise
 
-    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+    def __call__[**P, T](self, function: Callable[P, T]) -> Callable[P, T]:
         """Decorate a function, so that each call runs while it holds the lock."""
         check_decorated(function, blocking=True)
 

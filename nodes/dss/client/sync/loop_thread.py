@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import closing, suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from dss.base.errors import DssError, Invalid
 from dss.base.tasks import TaskSet
@@ -35,8 +35,7 @@ from dss.client.sync.exit_hook import after_exit_handlers
 from dss.client.sync.pool import ConnectionPools
 from dss.client.user_code import WaitingThread, waiting_thread
 
-T = TypeVar("T")
-Undo = Callable[[T], Awaitable[object]]
+type Undo[T] = Callable[[T], Awaitable[object]]
 
 CLOSE_S: Final = 5.0
 """How long `close` waits for background work, and then for cancelled calls to clean up."""
@@ -58,7 +57,7 @@ garbage-collected, because closing their sockets would remove them from the pare
 """
 
 
-class _Call(Generic[T]):
+class _Call[T]:
     """One blocking call. The I/O thread runs it, while the caller waits in `outcome`."""
 
     result: T
@@ -83,7 +82,7 @@ class _Call(Generic[T]):
 
 
 @types.coroutine
-def _resumed(work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
+def _resumed[T](work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
     """Await a coroutine that may have been started already, which a plain `await` refuses."""
     return (yield from work)  # type: ignore[no-any-return]
 
@@ -121,7 +120,7 @@ class _IoThread:
                 "itself. Inside client.run(work), await the asyncio client that `work` receives"
             )
 
-    def run(
+    def run[T](
         self, work: Coroutine[Any, Any, T], undo: Undo[T] | None, context: Context | None = None
     ) -> T:
         call = _Call(work, context)
@@ -254,7 +253,7 @@ class _IoThread:
             call.error = error
             call.thread.finish()
 
-    def _abandon(self, call: _Call[T], undo: Undo[T] | None) -> None:
+    def _abandon[T](self, call: _Call[T], undo: Undo[T] | None) -> None:
         async def cancel_or_undo(task: asyncio.Task[None]) -> None:
             # The call's task was created first, so it has started and can clean up after itself.
             # A finished call is undone at once, before the caller's next call starts.
@@ -358,7 +357,7 @@ class LoopThread:
         """Raise Invalid in the I/O thread. To detect a fork, read `client` first."""
         (self._running or self._now()).refuse_own_thread()
 
-    def run(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
         """Run `work` in the I/O thread and return its result. Ctrl-C in the caller cancels it.
 
         `work` must not run user code, which could block that thread: turn iterables into lists
@@ -380,7 +379,7 @@ class LoopThread:
             raise
         return running.run(work, undo)
 
-    def run_direct(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
+    def run_direct[T](self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
         """Run `work` like `run`, but in the calling thread until it awaits `to_io_thread`.
 
         Until then, `work` must follow the rules for direct calls in affinity.py, and `undo` does
@@ -404,7 +403,7 @@ class LoopThread:
         if (running := self._running) is not None:
             running.post(running.spawn, work)
 
-    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+    def iterate[T](self, items: AsyncIterator[T]) -> Iterator[T]:
         """Yield the items of an asynchronous iterator that runs in the I/O thread."""
 
         async def following() -> T:
@@ -427,7 +426,7 @@ class LoopThread:
             running.close()
 
 
-class Wrapper(Generic[T]):
+class Wrapper[T]:
     """The base class of a blocking object that wraps an object of the asyncio client.
 
     Args:

@@ -227,7 +227,7 @@ class _Pool:
             if connection.used_s <= used_before_s:
                 try:
                     self.idle.remove(connection)
-                except (ValueError, IndexError):  # a caller has just taken a connection
+                except ValueError, IndexError:  # a caller has just taken a connection
                     continue
                 connection.shut_down()
 

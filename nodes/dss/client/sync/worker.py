@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import closing, nullcontext
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, overload
 
 from dss.client.checks import Duration
 from dss.client.client import Client
@@ -20,15 +20,13 @@ from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_ca
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
-from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy
-
-T = TypeVar("T")
+from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
 
 
 class BlockingClient(Protocol):
     """The part of `dss.client.sync.Client` that a worker uses."""
 
-    def run(self, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the asyncio client in the I/O thread, and return its result."""
 
     def close(self) -> None:
@@ -79,7 +77,7 @@ class Consumer:
         self._loop.run(self._inner.__aexit__(kind, error, trace))
 
 
-class Task(SendableTask[P, R]):
+class Task[**P, R](SendableTask[P, R]):
     """A function that is registered with a worker: the blocking form of `dss.client.Task`.
 
     Example:
@@ -114,9 +112,9 @@ class Task(SendableTask[P, R]):
         self._on_commit(self.body(args, kwargs), lambda body: client.run(partial(self._send, body)))
 
     @overload
-    def result(
-        self: Task[..., Scalar], message_id: str, *, wait: Duration | None = ...
-    ) -> Scalar: ...
+    def result[S: Scalar](
+        self: Task[..., S], message_id: str, *, wait: Duration | None = ...
+    ) -> S: ...
 
     @overload
     def result(self, message_id: str, *, wait: Duration | None = ...) -> Any: ...
@@ -155,7 +153,7 @@ class Task(SendableTask[P, R]):
         return task
 
 
-class ConvertingTask(Task[P, R]):
+class ConvertingTask[**P, R](Task[P, R]):
     """A task without `convert=False`, whose result has the function's return type."""
 
     if TYPE_CHECKING:
@@ -175,16 +173,16 @@ class Worker(WorkerBase[BlockingClient]):
     """
 
     @overload
-    def task(
+    def task[**P, R](
         self, name: str, *, convert: Literal[True] = True, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[P, R]], ConvertingTask[P, R]]: ...
 
     @overload
-    def task(
+    def task[**P, R](
         self, name: str, *, convert: bool, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
-    def task(
+    def task[**P, R](
         self,
         name: str,
         *,

@@ -378,7 +378,7 @@ class Nodes:
                     if response.status != 200:
                         return {}
                     return msgspec.json.decode(await response.read(), type=dict[str, Any])
-            except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError):
+            except aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError:
                 return {}
 
         return await race([url + path] * (proxy_attempts if self.may_be_proxy(url) else 1), attempt)

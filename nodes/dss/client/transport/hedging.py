@@ -4,12 +4,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from dss.client.clock import clock_s
 from dss.client.transport.health import HEDGE_S, SUSPECT_S
-
-T = TypeVar("T")
 
 _handshakes: ContextVar[list[str]] = ContextVar("dss_handshakes")
 """In an attempt of `race`: its URL, until the TCP and TLS handshakes are complete."""
@@ -20,7 +18,7 @@ def note_connected() -> None:
     _handshakes.get([]).clear()
 
 
-async def race(
+async def race[T](
     urls: Iterable[str],
     attempt: Callable[[str], Coroutine[Any, Any, T | None]],
     discard: Callable[[T], None] = lambda _: None,

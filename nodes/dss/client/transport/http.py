@@ -301,7 +301,7 @@ def _document(reply: Reply) -> dict[str, Any] | None:
     """
     try:
         body = msgspec.json.decode(reply.data, type=dict[str, Any])
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
     return body if isinstance(body.get("code"), str) and "detail" in body else None
 

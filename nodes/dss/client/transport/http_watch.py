@@ -134,7 +134,7 @@ class HttpWatch:
         try:
             async with http.get(URL(url + path, encoded=True), timeout=limit) as response:
                 return url if response.status < 500 and response.status not in (401, 421) else None
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except aiohttp.ClientError, OSError, TimeoutError:
             return None
 
 

@@ -230,7 +230,7 @@ class Link:
         """Handle the responses on a candidate or a retired link, and ignore its pushes."""
         try:
             responses = decode_responses(message)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             self.end.abort()
             return
         for request_id, status, body in responses:

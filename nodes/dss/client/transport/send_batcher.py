@@ -122,7 +122,7 @@ def _message_size(args: dict[str, Any]) -> float:
         return len(body)
     try:
         return len(_encode(args))
-    except (TypeError, ValueError, OverflowError):  # the stream reports it to the caller
+    except TypeError, ValueError, OverflowError:  # the stream reports it to the caller
         return math.inf
 
 

@@ -535,7 +535,7 @@ class Stream:
                     self.on_push(status, body)
                 elif request_id and self.link is not None:
                     self.link.watchdog.on_probe(request_id, status)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             if end is not None:
                 end.abort()
         except Exception as bug:  # raised by `on_push`

@@ -148,7 +148,7 @@ async def reaches_node(
             if may_be_proxy:
                 leave_refusing_node(response)
             return response.status < 500 or response.content_type == "application/problem+json"
-    except (aiohttp.ClientError, OSError, TimeoutError):
+    except aiohttp.ClientError, OSError, TimeoutError:
         return False
 
 

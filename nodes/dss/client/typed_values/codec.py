@@ -160,7 +160,7 @@ def _encode_by_type(value: Any, kind: Any, failure: Exception) -> Encoded:
         else:
             data = msgspec.json.decode(unchecked_json(value))
         json_text(data)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise failure from None
     try:
         return _verified(value, data, kind, is_final=True)

@@ -103,7 +103,7 @@ def _msgspec_accepts(kind: Any) -> bool:
     """Return False for a type such as `date | str`, whose members look alike in JSON."""
     try:
         msgspec.json.Decoder(kind)
-    except (TypeError, RecursionError):  # msgspec cannot follow a recursive `type` alias.
+    except TypeError, RecursionError:  # msgspec cannot follow a recursive `type` alias.
         return False
     return True
 

@@ -88,7 +88,10 @@ def describe(value: Any, data: Any) -> Layout:
     if isinstance(value, SEQUENCES + SETS):
         if not isinstance(data, list) or len(data) != len(value):
             return _KEEP
-        return Layout([] if kind is list else _lineage(kind), items=[*map(describe, value, data)])
+        return Layout(
+            [] if kind is list else _lineage(kind),
+            items=[*map(describe, value, data, strict=False)],
+        )
     own = msgspec.to_builtins(value) if _is_spelled_by(value, data) else msgspec.UNSET
     return Layout([] if kind in SCALARS else _lineage(kind), own)
 
@@ -183,7 +186,7 @@ class _Scope:
         if layout.items is not None:
             is_parallel = isinstance(data, list) and len(data) == len(layout.items)
             values = data if is_parallel else [None] * len(layout.items)
-            items = list(map(self.build, values, layout.items))
+            items = list(map(self.build, values, layout.items, strict=False))
             return kind(items) if kind in _COLLECTIONS else items
         return data if kind is None else pydantic_models.validate(unchecked_json(data), kind)
 

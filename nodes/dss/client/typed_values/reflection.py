@@ -138,7 +138,7 @@ def field_types(kind: Any) -> Mapping[str, Any]:
         return {name: field.rebuild_annotation() for name, field in field_infos(kind).items()}
     try:
         return get_type_hints(kind, include_extras=True)
-    except (NameError, TypeError, AttributeError):
+    except NameError, TypeError, AttributeError:
         return {}
 
 

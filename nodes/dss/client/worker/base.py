@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import tzinfo
 from functools import partial
-from typing import Any, ClassVar, Final, Generic, TypeVar, Unpack
+from typing import Any, ClassVar, Final, Unpack
 
 import msgspec
 
@@ -57,8 +57,6 @@ STOP_POLL_S: Final = 0.1
 LATE_RETRIES_MAX: Final = 18
 """The most retries that fit the default `max_deliveries`, which only a starting worker raises."""
 
-C = TypeVar("C")
-H = TypeVar("H", bound=Hook)
 RunOnClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
 """Runs a coroutine function with a client in that client's thread, and returns its result."""
 
@@ -66,7 +64,7 @@ running_workers: Final[list[WorkerBase[Any]]] = []
 """The workers that are running in this process. The test cluster's reset keeps their queues."""
 
 
-class WorkerBase(Generic[C]):
+class WorkerBase[C]:
     """The base class of the asyncio and the blocking `Worker`.
 
     `dss.client.Worker` documents the options.
@@ -239,7 +237,7 @@ class WorkerBase(Generic[C]):
                     del self._schedules[name]
                 raise
 
-    def around_task(self, hook: H) -> H:
+    def around_task[H: Hook](self, hook: H) -> H:
         """Register a generator function that wraps each attempt of each task. It is a decorator.
 
         The hook gets a `TaskCall`. The task runs at its `yield`, which raises the task's exception.
@@ -249,7 +247,7 @@ class WorkerBase(Generic[C]):
         self._hooks.add_task_hook(hook)
         return hook
 
-    def on_process_start(self, hook: H) -> H:
+    def on_process_start[H: Hook](self, hook: H) -> H:
         """Register a function that each process calls before its first task. It is a decorator.
 
         If the function has a `yield`, the code after that runs when the process stops.

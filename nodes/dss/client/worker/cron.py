@@ -126,7 +126,7 @@ def _zone_of(timezone: str | tzinfo) -> tzinfo:
         return timezone
     try:
         return UTC if timezone == "UTC" else ZoneInfo(timezone)
-    except (KeyError, OSError, TypeError, ValueError):
+    except KeyError, OSError, TypeError, ValueError:
         raise Invalid(
             f'the time zone {timezone!r:.60} is not known: use a name such as "Europe/Berlin". If '
             "this system has no time zone database, run: pip install tzdata"

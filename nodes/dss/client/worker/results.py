@@ -80,7 +80,7 @@ async def check_may_store(cache: Cache, queue: str) -> None:
             f"tasks with result_ttl need cache.write on {RESULTS_PREFIX}{queue}/ to store their "
             f"results: {error.message}"
         ) from None
-    except (DssError, TimeoutError):
+    except DssError, TimeoutError:
         return
 
 

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
 from dss.base.heartbeats import OutboxLag, Outcome, unknown_task_reason
@@ -63,7 +63,6 @@ CLEANUP_S: Final = 5.0
 THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
 
-T = TypeVar("T")
 AnyTask = SendableTask[..., Any]
 
 _log = logging.getLogger("dss.worker")
@@ -447,7 +446,7 @@ class QueueRunner:
             return
         await self._attempt(task, TaskCall(task.name, args, kwargs, self._queue.name, message))
 
-    async def _in_thread(self, function: Callable[..., T], *args: Any) -> T:
+    async def _in_thread[T](self, function: Callable[..., T], *args: Any) -> T:
         """Call a function that runs validators or serializers, which may block or use Django."""
 
         def call() -> T:

@@ -221,7 +221,7 @@ def _request_of(schedule: Schedule) -> str | None:
         if options.get("ttl_ms") is not None:
             fields["ttl_ms"] = options["ttl_ms"]
         text = json_text({"body": schedule.body, **fields})
-    except (DssError, TypeError, ValueError):
+    except DssError, TypeError, ValueError:
         return None  # Each run logs the invalid option.
     return text.decode() if len(text) <= REQUEST_BYTES_MAX else None
 

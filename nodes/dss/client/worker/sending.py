@@ -26,7 +26,7 @@ from dss.client.worker.outbox.base import OutboxBase
 from dss.client.worker.outbox.lookups import Location, Locator
 from dss.client.worker.outbox.rows import is_row_id
 from dss.client.worker.prepared_calls import PreparedCall, prepare_call, send_options
-from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
+from dss.client.worker.tasks import RetryPolicy, TaskBase
 from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
 from dss.client.worker.waiting import gone_reason, wait_for_end, with_stored_outcome
 
@@ -44,7 +44,7 @@ class _HasQueue(Protocol):
     def _on_queue_created(self, name: str) -> None: ...
 
 
-class SendableTask(TaskBase[P, R]):
+class SendableTask[**P, R](TaskBase[P, R]):
     """The base class of the asyncio and the blocking `Task`.
 
     Args:

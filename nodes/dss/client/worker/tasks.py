@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple
 
 from dss.base.backoff import Backoff
 from dss.base.error_text import TIMEOUT_REASON_START
@@ -12,9 +12,6 @@ from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.json_text import is_plain
 from dss.client.typed_values.codec import Encoded
 from dss.client.worker.task_arguments import ArgumentConverter
-
-P = ParamSpec("P")
-R = TypeVar("R", covariant=True)
 
 RETRIES: Final = 5
 BACKOFF_S: Final = 1.0
@@ -73,7 +70,7 @@ def timeout_reason(timeout_s: float) -> str:
     return f"{TIMEOUT_REASON_START} of {timeout_s:g} s"
 
 
-class TaskBase(Generic[P, R]):
+class TaskBase[**P, R]:
     """A task's function and options, and the format of its messages."""
 
     def __init__(

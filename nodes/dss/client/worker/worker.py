@@ -15,7 +15,7 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
 from dss.base.errors import Invalid
 from dss.base.redaction import conceal
@@ -37,7 +37,7 @@ from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_ca
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
-from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy
+from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
 from dss.client.worker.thread_sends import (
     BlockingInThreads,
     BlockingSendMany,
@@ -45,10 +45,8 @@ from dss.client.worker.thread_sends import (
     with_plain_ids,
 )
 
-T = TypeVar("T")
 
-
-class Task(SendableTask[P, R]):
+class Task[**P, R](SendableTask[P, R]):
     """A function registered with a worker. Call it to run it locally, or use `send` to enqueue it.
 
     Example:
@@ -113,17 +111,17 @@ class Task(SendableTask[P, R]):
         return lambda body: str(send(body, client))
 
     @overload
-    async def result(
-        self: Task[..., Coroutine[Any, Any, Scalar]],
+    async def result[S: Scalar](
+        self: Task[..., Coroutine[Any, Any, S]],
         message_id: str,
         *,
         wait: Duration | None = ...,
-    ) -> Scalar: ...
+    ) -> S: ...
 
     @overload
-    async def result(
-        self: Task[..., Scalar], message_id: str, *, wait: Duration | None = ...
-    ) -> Scalar: ...
+    async def result[S: Scalar](
+        self: Task[..., S], message_id: str, *, wait: Duration | None = ...
+    ) -> S: ...
 
     @overload
     async def result(self, message_id: str, *, wait: Duration | None = ...) -> Any: ...
@@ -170,13 +168,13 @@ class Task(SendableTask[P, R]):
         return task
 
 
-class ConvertingTask(Task[P, R]):
+class ConvertingTask[**P, R](Task[P, R]):
     """A task without `convert=False`, whose result has the function's return type."""
 
     if TYPE_CHECKING:
 
         @overload
-        async def result(
+        async def result[T](
             self: Task[..., Coroutine[Any, Any, T]], message_id: str, *, wait: Duration | None = ...
         ) -> T: ...
 
@@ -231,16 +229,16 @@ class Worker(WorkerBase[Client]):
         self._lifespan_clients = LifespanClients()
 
     @overload
-    def task(
+    def task[**P, R](
         self, name: str, *, convert: Literal[True] = True, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[P, R]], ConvertingTask[P, R]]: ...
 
     @overload
-    def task(
+    def task[**P, R](
         self, name: str, *, convert: bool, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
-    def task(
+    def task[**P, R](
         self,
         name: str,
         *,
@@ -422,7 +420,7 @@ class Worker(WorkerBase[Client]):
             self._loop = None
 
 
-def _blocking(
+def _blocking[T](
     method: str, send: Callable[..., Coroutine[Any, Any, T]], client: Client
 ) -> Callable[..., T]:
     """Return a function that runs `send` on the client's event loop, and blocks meanwhile."""
@@ -439,7 +437,7 @@ def _blocking(
 def _client_in_thread(connection: Connection) -> Iterator[RunOnClient]:
     """Connect in a background thread, because the main thread must fork outside an event loop."""
 
-    def wait_for(work: Coroutine[Any, Any, T]) -> T:
+    def wait_for[T](work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, loop).result()
 
     with closing(asyncio.new_event_loop()) as loop, ExitStack() as stack:

@@ -14,13 +14,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import cache, wraps
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dss.client_common.processes.linux import can_mark, mark_of, marking, new_mark
 from dss.client_common.processes.table import Process
 from dss.client_common.processes.trees import GRACE_S, ProcessTree
-
-T = TypeVar("T")
 
 _current: Final[ContextVar[Subprocesses | None]] = ContextVar("dss-subprocesses", default=None)
 _spawn_mutexes: Final[dict[int, threading.RLock]] = {}
@@ -52,7 +50,7 @@ class Subprocesses:
         _wrap_popen()
         return _Tracking(self)
 
-    def call(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    def call[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Call a blocking function, and track what it starts with `Popen`."""
         _wrap_popen()
         outer = _current.set(self)

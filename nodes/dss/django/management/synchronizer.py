@@ -199,7 +199,7 @@ class Synchronizer:
     def _copy(self, name: Name, value: Value) -> str:
         try:
             outcome = COPIED if self._mirror.write(name, value) else TOO_LARGE
-        except (DssError, redis.RedisError):
+        except DssError, redis.RedisError:
             raise
         except Exception:  # A serializer can raise anything.
             outcome = _REFUSED

@@ -3,7 +3,7 @@
 import warnings
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any, Final, ParamSpec
+from typing import Any, Final
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
@@ -20,8 +20,6 @@ from dss.client.worker.sending import SendableTask
 
 APP: Final = "dss.django.outbox"
 TABLE: Final = "dss_outbox"
-
-P = ParamSpec("P")
 
 
 class _Link:
@@ -81,7 +79,7 @@ class Outbox(OutboxBase):
         self._alias = using
         super().__init__(worker, keep)
 
-    def send(self, task: SendableTask[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str:
+    def send[**P](self, task: SendableTask[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Write a call of `task` in the current transaction, and return the task's id.
 
         Outside a transaction, the call is committed at once. The send does not contact DSS. Like

@@ -45,7 +45,7 @@ class WebIdentity:
             )["Credentials"]
         except (BotoCoreError, ClientError) as error:
             raise self._failure(" ".join(str(error).replace(token, "***").split())) from None
-        except (KeyError, ResponseParserError):
+        except KeyError, ResponseParserError:
             raise self._failure("the response has no credentials") from None
         if issued["Expiration"].timestamp() <= time.time():
             raise StorageFailed(

@@ -98,7 +98,7 @@ def parse_time(text: str) -> datetime | None:
     """Parse an RFC 3339 time. Return None if it is malformed or has no time zone."""
     try:
         time: datetime = msgspec.convert(text, _Time)
-    except (msgspec.ValidationError, UnicodeEncodeError):
+    except msgspec.ValidationError, UnicodeEncodeError:
         return None
     return time
 
@@ -106,5 +106,5 @@ def parse_time(text: str) -> datetime | None:
 def _allow_problem(value: Any) -> str | None:
     try:
         return rules_problem(msgspec.convert(value, tuple[Rule, ...]))
-    except (msgspec.ValidationError, UnicodeEncodeError):
+    except msgspec.ValidationError, UnicodeEncodeError:
         return 'expected rules such as [{"actions": ["queue.send"], "prefixes": ["team-a/"]}]'

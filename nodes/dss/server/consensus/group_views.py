@@ -5,7 +5,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP
@@ -27,8 +27,6 @@ LEVEL_WAIT_MS: Final = 15_000
 member is down, and that must not keep the other nodes from becoming ready.
 """
 STOP_POLL_S: Final = 0.5
-
-_Result = TypeVar("_Result")
 
 
 class GroupViews:
@@ -80,7 +78,7 @@ class GroupViews:
         self.engine.payloads.reader.read(group, sequences, future.set_result)
         return await self.unless_stopped(future)
 
-    async def unless_stopped(self, future: asyncio.Future[_Result]) -> _Result:
+    async def unless_stopped[Result](self, future: asyncio.Future[Result]) -> Result:
         """Await a result of the engine. Raise Unavailable if the engine stops without one."""
         while not future.done():
             if self.stopped:

@@ -7,7 +7,6 @@ docs/operations/backup.md.
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import TypeVar
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, GroupId, group_partition
 from dss.base.levels import RESTORED_LEVEL
@@ -18,7 +17,6 @@ from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.queues.machine import QueueMachine
 
 AnyMachine = MetaMachine | LockMachine | QueueMachine
-_Machine = TypeVar("_Machine", bound=AnyMachine)
 
 
 def machine_from(group: int, data: SnapshotData | None) -> AnyMachine:
@@ -41,7 +39,7 @@ def loaded(group: int, data: SnapshotData | None) -> AbstractContextManager[AnyM
 
 
 @contextmanager
-def freed(machine: _Machine) -> Iterator[_Machine]:
+def freed[Machine: AnyMachine](machine: Machine) -> Iterator[Machine]:
     """Free a state machine when the `with` block ends."""
     try:
         yield machine

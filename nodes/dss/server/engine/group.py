@@ -241,4 +241,8 @@ def refuse(
     sink.flush()
     rids = [rids[position] for position in kept]
     commands = [commands[position] for position in kept]
-    return rids, b"".join(map(group.machine.codec.encode_item, rids, commands)), commands
+    return (
+        rids,
+        b"".join(map(group.machine.codec.encode_item, rids, commands, strict=False)),
+        commands,
+    )

@@ -80,7 +80,7 @@ def renewal_reason(pair: KeyPair, authority: bytes, subject: Subject, now: datet
     try:
         certificate, _ = _load(pair)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return "it is missing or invalid"
     if not is_issued_by(pair.certificate, authority):
         return "another CA issued it"
@@ -114,7 +114,7 @@ def dropped_hosts(certificate: bytes, subject: Subject) -> list[str]:
     try:
         extensions = x509.load_pem_x509_certificate(certificate).extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return []
     kept = set(_alternative_names(subject))
     hosts = (name for name in names if isinstance(name, x509.DNSName | x509.IPAddress))

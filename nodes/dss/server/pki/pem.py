@@ -126,7 +126,7 @@ def parse_identity(
             f"{labels.key} is protected by a password. Remove it with: "
             "openssl pkey -in FILE -out NEW"
         ) from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise ConfigProblem(f"{labels.key} has a damaged or unsupported key.") from None
     try:
         matches = private.public_key() == chain[0].public_key()

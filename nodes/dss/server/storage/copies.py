@@ -50,7 +50,7 @@ def _is_outdated(marker: Path, lineage: SavedLineage) -> bool:
     """Return True if the marked directory has since been recovered, or overwritten with another."""
     try:
         marked = msgspec.json.decode(marker.read_bytes(), type=SavedLineage)
-    except (msgspec.MsgspecError, UnicodeDecodeError):  # Releases up to 0.3.0 leave it empty.
+    except msgspec.MsgspecError, UnicodeDecodeError:  # Releases up to 0.3.0 leave it empty.
         return False
     is_overwritten = bool(lineage.starts) and lineage.starts[-1] not in marked.starts
     return is_overwritten or not set(lineage.recoveries) <= set(marked.recoveries)
@@ -59,7 +59,7 @@ def _is_outdated(marker: Path, lineage: SavedLineage) -> bool:
 def _has_manifest(seed: Path) -> bool:
     try:
         decode_manifest((seed / MANIFEST_NAME).read_bytes(), str(seed))
-    except (FileNotFoundError, CorruptData):
+    except FileNotFoundError, CorruptData:
         return False
     return True
 

@@ -16,7 +16,7 @@ import secrets
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 import msgspec
 
@@ -32,7 +32,6 @@ SUPERSEDED_NAME: Final = "superseded"
 RECOVERY_NAME: Final = "recovery"
 _FORMAT_VERSION: Final = 1
 _IDENTITY_BYTES_MAX: Final = 64 * 1024
-_Struct = TypeVar("_Struct", bound=msgspec.Struct)
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -255,7 +254,7 @@ def write_file(files: OsFiles, name: str, data: bytes) -> None:
     files.sync_dir()
 
 
-def read_json_file(files: OsFiles, name: str, kind: type[_Struct]) -> _Struct:
+def read_json_file[Struct: msgspec.Struct](files: OsFiles, name: str, kind: type[Struct]) -> Struct:
     """Decode a small file, or raise MsgspecError or UnicodeDecodeError."""
     with contextlib.closing(files.open(name, create=False)) as file:
         return msgspec.json.decode(file.pread(_IDENTITY_BYTES_MAX, 0), type=kind)

@@ -220,7 +220,7 @@ class PayloadStore:
         for file in files:
             try:
                 self._open_table(file)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 file.damaged = True
         return files
 

@@ -24,7 +24,7 @@ CHECK_INTERVAL_S: Final = 0.5
 def _inode(path: Path | str) -> int | None:
     try:
         return os.stat(path).st_ino
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 

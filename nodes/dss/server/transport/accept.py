@@ -119,8 +119,8 @@ def has_hung_up(sock: socket.socket) -> bool:
     return bool(poller.poll(0))
 
 
-class TcpListener(asyncio.AbstractServer):
-    """An asyncio server that accepts a connection only when `capacity_check` allows one more."""
+class TcpListener:
+    """A server that accepts a connection only when `capacity_check` allows one more."""
 
     def __init__(
         self,
@@ -154,19 +154,6 @@ class TcpListener(asyncio.AbstractServer):
                 self._accept(sock)
             sock.close()
 
-    def get_loop(self) -> asyncio.AbstractEventLoop:
-        return self._loop
-
-    def is_serving(self) -> bool:
-        return bool(self.sockets)
-
-    async def start_serving(self) -> None:
-        """Do nothing: the listener serves from the moment it is created."""
-
-    async def serve_forever(self) -> None:
-        """Block until cancelled. The listener serves whether or not this is awaited."""
-        await self._loop.create_future()
-
     async def wait_closed(self) -> None:
         """Wait until every accepted socket has been attached to its protocol, or closed."""
         if self._attaching and self._tls is not None:
@@ -194,7 +181,7 @@ class TcpListener(asyncio.AbstractServer):
                 return
             try:
                 accepted, _ = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:  # the process or the machine is out of descriptors or memory
                 self._pause(listening, ACCEPT_RETRY_S, error.strerror or str(error))

@@ -6,7 +6,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from functools import cached_property
 from types import CoroutineType
-from typing import Any, Final, Generic, TypeVar, get_args
+from typing import Any, Final, get_args
 
 import msgspec
 
@@ -18,9 +18,6 @@ from dss.server.transport.ports import Peer, Reply, Transport
 
 log = logging.getLogger("dss.transport")
 
-Body = TypeVar("Body")
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -48,7 +45,7 @@ async def stall_timeout(transport: Transport, node: str, timeout_s: float) -> As
             timer.cancel()
 
 
-class Codec(Generic[Body]):
+class Codec[Body]:
     """Converts a body to and from msgpack. A body of type `bytes` is sent as it is."""
 
     def __init__(self, schema: Any) -> None:
@@ -59,7 +56,7 @@ class Codec(Generic[Body]):
         )
 
 
-class Method(Generic[Request, Response]):
+class Method[Request, Response]:
     """An RPC's name, timeout and types, as in `Method[str, list[int]]("queue.example")`.
 
     Nodes of different releases call each other, so the name and the encoded bodies cannot change.

@@ -22,15 +22,15 @@ def call_as_task(function, *args, **kwargs):
     return function(*args, **kwargs)
 
 
-def close_books(database: str, day: "date"):
+def close_books(database: str, day: date):
     return day
 
 
 class Accountant:
-    def __call__(self, day: "date"):
+    def __call__(self, day: date):
         return day
 
-    def close(self, day: "date"):
+    def close(self, day: date):
         return day
 
 
@@ -88,7 +88,7 @@ def test_decorator_supplies_the_first_argument__no_annotation_is_misapplied():
 
 
 def test_unusable_annotation__accepts_only_json():
-    def work(payload: "Unknown", user: Session = None, day: date = None):  # noqa: F821, RUF013
+    def work(payload: Unknown, user: Session = None, day: date = None):  # noqa: F821, RUF013
         return payload, user, day
 
     assert call_as_task(work, {"a": [1]}, 7, None) == ({"a": [1]}, 7, None)

@@ -30,7 +30,7 @@ class Spec(NamedTuple):
     """An annotation without its classes: a leaf, a list, a dict, a record or a union."""
 
     kind: str
-    parts: tuple["Spec", ...] = ()
+    parts: tuple[Spec, ...] = ()
     name: str = ""
     has_note: bool = False
     """True if a record has the further field `note`, whose default is None."""
@@ -126,7 +126,7 @@ def arrivals(value: Any, sender: Any, receiver: Any) -> list[Any]:
     ):
         try:
             found.append(content(read()))
-        except (Invalid, TypeMismatch):
+        except Invalid, TypeMismatch:
             found.append(None)
     return found
 

@@ -19,7 +19,7 @@ class Bill(SQLModel, table=True):
     due: date
     total: Decimal = Field(decimal_places=2)
     scan: bytes = b"pdf"
-    lines: list["Line"] = Relationship()
+    lines: list[Line] = Relationship()
 
 
 class Line(SQLModel, table=True):

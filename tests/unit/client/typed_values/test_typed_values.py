@@ -14,7 +14,7 @@ from decimal import Decimal
 from enum import StrEnum
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -104,7 +104,7 @@ class Square(Shape):
         return self.side**2
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 
@@ -113,7 +113,7 @@ class Either(BaseModel):
     iban: str | None = None
 
     @model_validator(mode="after")
-    def one_is_set(self) -> "Either":
+    def one_is_set(self) -> Either:
         assert len(self.model_fields_set) == 1
         return self
 
@@ -329,7 +329,7 @@ Trip = NamedTuple("Trip", [("days", int)])  # noqa: UP014
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     item: T
 
 

@@ -140,7 +140,7 @@ class World:
 
     def submit(self, *rids, hops=0, sink=None):
         commands = [Add(rid) for rid in rids]
-        items = b"".join(map(CODEC.encode_item, rids, commands))
+        items = b"".join(map(CODEC.encode_item, rids, commands, strict=False))
         self.forwarder.submit(GROUP, rids, items, commands, sink or self.sink, hops)
 
     def forwarded(self, *rids):

@@ -324,7 +324,7 @@ class RaisedGroup:
 def test_batch_with_a_too_new_command__only_that_command_is_refused(level, refused):
     commands = [Add(1), Fresh(2), Grown(3), Grown(4, fair=True)]
     rids = [1, 2, 3, 4]
-    items = b"".join(map(CODEC.encode_item, rids, commands))
+    items = b"".join(map(CODEC.encode_item, rids, commands, strict=False))
     sink = Sink()
     kept_rids, kept_items, kept = levels.refuse_too_new(
         RaisedGroup(level), rids, items, commands, sink
@@ -335,7 +335,7 @@ def test_batch_with_a_too_new_command__only_that_command_is_refused(level, refus
     assert [body["needed_level"] for _, _, body in sink.responses] == list(refused.values())
     assert {body["feature_level"] for _, _, body in sink.responses} <= {level}
     assert list(kept_rids) == [rid for rid in rids if rid not in refused]
-    assert kept_items == b"".join(map(CODEC.encode_item, kept_rids, kept))
+    assert kept_items == b"".join(map(CODEC.encode_item, kept_rids, kept, strict=False))
 
 
 def test_command_above_the_group__is_refused_at_any_node_and_goes_through_once_raised():

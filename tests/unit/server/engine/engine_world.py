@@ -139,7 +139,7 @@ class Node:
 
     def propose(self, sink, *rids, padding=b""):
         commands = [Add(rid, padding) for rid in rids]
-        items = b"".join(map(self.machine.codec.encode_item, rids, commands))
+        items = b"".join(map(self.machine.codec.encode_item, rids, commands, strict=False))
         self.engine.propose(GROUP, rids, items, commands, sink)
 
 

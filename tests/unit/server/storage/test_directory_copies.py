@@ -34,7 +34,7 @@ def starts(data, path):
     try:
         data.check_usable()
         Seed.open(path)
-    except (ConfigProblem, CorruptData):
+    except ConfigProblem, CorruptData:
         return False
     return True
 

@@ -207,7 +207,7 @@ def _die_while_opening(files: SimFiles, rng: Random) -> SimFiles:
     files.crash_after(rng.randrange(1, 8))
     try:
         wal, _ = Wal.open(files, segment_bytes=SEGMENT_BYTES)
-    except (SimCrash, StorageFailed):
+    except SimCrash, StorageFailed:
         return files.crash(rng)
     wal.close()
     files.heal()

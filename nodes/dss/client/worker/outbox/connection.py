@@ -9,7 +9,7 @@ run in tasks of their own, for which a caller waits only for a limited time.
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dss.base.redaction import redact
 from dss.client.clock import clock_s
@@ -24,8 +24,6 @@ HUNG_SESSION_S: Final = 300.0
 """While that many sessions have not closed for up to this long, no further one is opened."""
 _UNKNOWN_STATEMENT: Final = "26000"
 """PostgreSQL's error code for a prepared statement that the session does not have."""
-
-T = TypeVar("T")
 
 
 class Connection:
@@ -63,7 +61,7 @@ class Connection:
             lambda session: session.call(lambda link: link.execute(sql, parameters))
         )
 
-    async def _use(self, work: Callable[[Session], Coroutine[Any, Any, T]]) -> T:
+    async def _use[T](self, work: Callable[[Session], Coroutine[Any, Any, T]]) -> T:
         deadline_s = clock_s() + self._timeout_s
         async with self._turn:  # Each earlier caller has an earlier deadline.
             while True:
@@ -79,7 +77,9 @@ class Connection:
                     if isinstance(error, TimeoutError) or not (is_reused or is_newly_lost):
                         raise DatabaseError(self._describe(cause)) from None
 
-    async def _attempt(self, work: Callable[[Session], Coroutine[Any, Any, T]], left_s: float) -> T:
+    async def _attempt[T](
+        self, work: Callable[[Session], Coroutine[Any, Any, T]], left_s: float
+    ) -> T:
         if left_s <= 0:
             raise TimeoutError
         self._stop_idling()

@@ -4,7 +4,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from dss.client.worker.outbox.database import Database, Link
 from dss.client.worker.threads import Threads
@@ -30,8 +30,6 @@ _SETTINGS: Final = {
 """A session must not inherit a setting with which it would read uncommitted rows. And while a
 migration locks the table, the server must end a statement before the outbox abandons it.
 """
-
-T = TypeVar("T")
 
 
 class _Notifications(NamedTuple):
@@ -63,7 +61,7 @@ class Session:
         self._in_use = threading.Lock()
         """Makes `close` wait for a statement that its caller has abandoned."""
 
-    async def call(self, function: Callable[[Link], T]) -> T:
+    async def call[T](self, function: Callable[[Link], T]) -> T:
         """Call a function that uses the link. After a failure, close the session."""
         link = self._link or await self._run(self._connect)
         in_transaction = self._in_transactions and self._library == "asyncpg"
@@ -133,7 +131,7 @@ class Session:
         if self._link is not None:
             self._link.close()
 
-    async def _run(self, function: Callable[[], T]) -> T:
+    async def _run[T](self, function: Callable[[], T]) -> T:
         def exclusively() -> T:
             with self._in_use:
                 return function()

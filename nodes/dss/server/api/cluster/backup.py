@@ -165,7 +165,7 @@ async def _send(
                     await response.write(piece[offset : offset + SNAPSHOT_CHUNK_BYTES])
                 # Yield to the event loop, because `write` never blocks for a fast reader.
                 await asyncio.sleep(0)
-    except (TimeoutError, ConnectionError):
+    except TimeoutError, ConnectionError:
         if request.transport is not None:
             request.transport.abort()
     return response

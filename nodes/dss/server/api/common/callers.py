@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
@@ -16,8 +16,6 @@ from dss.server.api.common.routes import Operation
 from dss.server.config.scopes import CACHE_WRITE, Scope
 from dss.server.config.tokens import VIEWER
 from dss.server.core.machine import Result
-
-Value = TypeVar("Value")
 
 TOKEN: Final[Any] = web.RequestKey("token", Token) if hasattr(web, "RequestKey") else "token"
 """The key under which an aiohttp request stores the caller's token. The entry is absent if
@@ -84,7 +82,9 @@ class Caller(msgspec.Struct, frozen=True):
         admit = partial(self.audit_log.admit_no_op, event, self._token_name)
         return audit.write_outcome(event, work, admit, by=self.name, address=self.address, **fields)
 
-    async def audit_removal(self, event: str, node_id: str, removal: Awaitable[Value]) -> Value:
+    async def audit_removal[Value](
+        self, event: str, node_id: str, removal: Awaitable[Value]
+    ) -> Value:
         """Await the removal of a node from the cluster, and write an audit line."""
 
         async def work() -> Result:

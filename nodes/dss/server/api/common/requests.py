@@ -3,7 +3,7 @@
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -12,8 +12,6 @@ from aiohttp import web
 from dss.base.errors import DssError, Invalid, TooLarge
 from dss.base.limits import BODY_BYTES_MAX, BODY_IDLE_MS_MAX, BODY_MS_MAX, NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long
-
-Schema = TypeVar("Schema")
 
 _decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
 
@@ -99,7 +97,7 @@ def is_disconnected(request: web.Request) -> bool:
     return request.transport is None or request.transport.is_closing()
 
 
-async def read_json(request: web.Request, schema: type[Schema]) -> Schema:
+async def read_json[Schema](request: web.Request, schema: type[Schema]) -> Schema:
     """Decode and validate the JSON body as `schema`. An empty body counts as `{}`.
 
     Raises:
@@ -124,7 +122,7 @@ async def read_json(request: web.Request, schema: type[Schema]) -> Schema:
     return decoded
 
 
-def read_query(request: web.Request, schema: type[Schema]) -> Schema:
+def read_query[Schema](request: web.Request, schema: type[Schema]) -> Schema:
     """Validate the query string as `schema`. Raise Invalid, with `field`, if it does not fit."""
     try:
         return msgspec.convert(dict(request.query), schema, strict=False)

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cache, partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -24,7 +24,6 @@ from dss.server.common.internal_limits import SMALL_RESPONSE_BYTES
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.observe.logs import log_unexpected
 
-Value = TypeVar("Value")
 OpHandler = Callable[[int, Any, int], bool]
 """The type of the function that handles one WebSocket operation: `handle(request_id, args, size)`.
 
@@ -162,7 +161,7 @@ class StreamDispatcher:
 
     # --- deferred responses -------------------------------------------------------------------
 
-    def finish_when_done(
+    def finish_when_done[Value](
         self,
         request_id: int,
         future: asyncio.Future[Value],
@@ -177,7 +176,7 @@ class StreamDispatcher:
         future.add_done_callback(partial(self._on_done, request_id, render))
         return True
 
-    def _on_done(
+    def _on_done[Value](
         self,
         request_id: int,
         render: Callable[[Value], tuple[int, Any] | None],

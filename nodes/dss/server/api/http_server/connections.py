@@ -423,7 +423,7 @@ class Site(web.BaseSite):
             server, self._keep_alive_s, plaintext=self._plaintext, resources=self._resources
         )
         tls = self._plaintext.tls if self._plaintext else None
-        self._server: TcpListener | None = await listen(
+        self._server: TcpListener | None = await listen(  # type: ignore[assignment]
             *self._address,
             connections.reserve_capacity,
             connections.create_protocol,

@@ -142,9 +142,9 @@ class ConsoleProxy:
             except aiohttp.ClientConnectorCertificateError as error:
                 reason = describe_tls_error(error.certificate_error, "TLS_CA_FILE")
                 failures.append(f"{member['id']}: {reason}")
-            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
+            except aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError:
                 failures.append(f"{member['id']} does not accept connections")
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 failures.append(f"{member['id']} does not respond")
                 if not is_read:
                     raise Indeterminate(
@@ -184,7 +184,7 @@ async def _reason(response: aiohttp.ClientResponse) -> str:
     async with response:
         try:
             problem = msgspec.json.decode(await response.content.read(_CHUNK_BYTES), type=_Problem)
-        except (aiohttp.ClientError, TimeoutError, ValueError, msgspec.DecodeError):
+        except aiohttp.ClientError, TimeoutError, ValueError, msgspec.DecodeError:
             return "it is not available"
     return problem.detail.rstrip(".")
 
@@ -200,7 +200,7 @@ async def _relay(request: web.Request, upstream: aiohttp.ClientResponse) -> web.
         await response.prepare(request)
         async for chunk in upstream.content.iter_chunked(_CHUNK_BYTES):
             await response.write(chunk)
-    except (aiohttp.ClientError, OSError):
+    except aiohttp.ClientError, OSError:
         # The status has been sent, so only a broken connection can report the failure.
         if request.transport is not None:
             request.transport.abort()

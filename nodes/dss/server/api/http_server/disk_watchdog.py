@@ -120,7 +120,7 @@ class DiskWatchdog:
             connection.request("GET", "/healthz", headers={DISK_HEADER: "1"})
             with connection.getresponse() as response:
                 return msgspec.json.decode(response.getheader(DISK_HEADER, ""), type=DiskSample)
-        except (OSError, http.client.HTTPException, msgspec.MsgspecError):
+        except OSError, http.client.HTTPException, msgspec.MsgspecError:
             return None
         finally:
             connection.close()

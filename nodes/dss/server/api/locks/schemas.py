@@ -1,6 +1,6 @@
 """The request and response schemas of the lock routes."""
 
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -28,8 +28,6 @@ from dss.server.core.locks.commands import (
     Upgrade,
     VerifyToken,
 )
-
-Command = TypeVar("Command", bound=msgspec.Struct)
 
 _DESCRIPTIONS: Final = {
     "owner": (
@@ -131,7 +129,9 @@ REQUESTS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {
 """The schema of the HTTP request body for each type of lock command."""
 
 
-async def read_command(request: web.Request, kind: type[Command]) -> Command:
+async def read_command[Command: msgspec.Struct](
+    request: web.Request, kind: type[Command]
+) -> Command:
     """Build a lock command of type `kind` from the request body and the lock name in the path.
 
     Raises:

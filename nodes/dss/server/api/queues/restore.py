@@ -35,7 +35,7 @@ async def _read_batch(request: web.Request) -> bytes:
     try:
         async with asyncio.timeout(BODY_MS_MAX / 1_000):
             return await request.content.readexactly(length)
-    except (TimeoutError, EOFError, web.RequestPayloadError):
+    except TimeoutError, EOFError, web.RequestPayloadError:
         raise BodyTimeout("the body did not arrive in full; nothing was done") from None
 
 

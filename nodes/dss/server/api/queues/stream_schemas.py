@@ -156,7 +156,7 @@ def _validated_texts(texts: list[bytes]) -> list[bytes]:
     try:
         for text in texts:
             _check_json(text)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return [_validated_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)]
     return list(map(bytes.strip, texts))
 

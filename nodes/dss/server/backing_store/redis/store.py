@@ -433,7 +433,7 @@ class RedisStore(OperationQueue):
             return [*self._info, ("DEL", f"{self._prefix}probe")]  # no such key, so no disk write
         if kind == batching.AUDIT:
             owner, versions = self._ledger.expected(operation.slots)
-            packed = b"".join(map(_SLOT_VERSION.pack, operation.slots, versions))
+            packed = b"".join(map(_SLOT_VERSION.pack, operation.slots, versions, strict=False))
             slots = f"{self._prefix}slot:"
             return [("EVALSHA", sha, 1, f"{slots}0", slots, owner, packed)]
         assert kind == batching.SWEEP, kind

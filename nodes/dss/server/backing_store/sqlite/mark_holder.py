@@ -5,13 +5,10 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import TypeVar
 
 from dss.server.backing_store.ports import StoreUnavailable
 from dss.server.backing_store.sqlite import tables
 from dss.server.backing_store.tenancy import Marking
-
-_Result = TypeVar("_Result")
 
 
 class SqliteMarkHolder:
@@ -29,7 +26,7 @@ class SqliteMarkHolder:
             self._execute, lambda database: tables.swap_marking(database, old, new)
         )
 
-    def _execute(self, action: Callable[[sqlite3.Connection], _Result]) -> _Result:
+    def _execute[Result](self, action: Callable[[sqlite3.Connection], Result]) -> Result:
         uri = f"{self._path.absolute().as_uri()}?mode=rw"
         try:
             database = sqlite3.connect(uri, timeout=self._timeout_s, isolation_level=None, uri=True)

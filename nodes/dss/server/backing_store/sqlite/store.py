@@ -285,7 +285,7 @@ class SqliteStore(OperationQueue):
                 self._release_space(self._database)
                 self._last_write.flush(self._database)
                 self._last_write.watch_checkpoints()
-            except (sqlite3.Error, OSError):  # locked or full; the next batch reports it
+            except sqlite3.Error, OSError:  # locked or full; the next batch reports it
                 self._roll_back()
         self._sweep_at = time.monotonic() + (0.0 if full else SWEEP_EVERY_S)
 

@@ -63,7 +63,7 @@ def set_aside_if_stale(path: Path, *, evicts: bool) -> None:
     with _one_node_at_a_time(path.parent):
         try:
             is_stale = bool(salt(path)) and _is_stale(path, evicts=evicts)
-        except (FileNotFoundError, sqlite3.Error):
+        except FileNotFoundError, sqlite3.Error:
             return  # If the database is unusable, opening it reports that.
         if is_stale:
             set_aside(path)

@@ -8,7 +8,7 @@ Source: Ongaro 2014 §6.3.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from dss.base.errors import DssError
 from dss.base.limits import (
@@ -35,15 +35,13 @@ from dss.server.core.locks.wait_queues import NO_KEY, RETRYABLE_STATUSES, LockWa
 from dss.server.core.locks.waiters import Waiter
 from dss.server.core.machine import PENDING, Result, Wake
 
-SequencedCommand = TypeVar("SequencedCommand", Acquire, AcquireMany, Release, Upgrade, Downgrade)
-
 
 class LockDeduplication(LockWaitQueues):
     """The part of `LockMachine` that detects retried commands and returns their stored results."""
 
     _handlers: dict[type, Callable[[Any, int], Result]]
 
-    def _deduplicate(
+    def _deduplicate[SequencedCommand: (Acquire, AcquireMany, Release, Upgrade, Downgrade)](
         self,
         session: Session,
         command: SequencedCommand,
@@ -105,7 +103,9 @@ class LockDeduplication(LockWaitQueues):
             self.results_bytes += size
         return result
 
-    def _rejoin(self, session: Session, command: SequencedCommand, position: int) -> Result:
+    def _rejoin[SequencedCommand: (Acquire, AcquireMany, Release, Upgrade, Downgrade)](
+        self, session: Session, command: SequencedCommand, position: int
+    ) -> Result:
         """Handle a retry of a command that is still waiting for a lock: the retry waits with it."""
         owner = command.owner or command.session
         name = command.locks[0] if isinstance(command, AcquireMany) else command.name

@@ -7,16 +7,14 @@ no tombstone.
 
 from collections.abc import Hashable
 from heapq import heappop, heappush
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from dss.server.core.mesi.effects import FOREVER_MS
 
 STEP_MS: Final = 16
 
-Item = TypeVar("Item", bound=Hashable)
 
-
-class Deadlines(Generic[Item]):
+class Deadlines[Item: Hashable]:
     """A set of items with deadlines, in milliseconds on one clock."""
 
     def __init__(self) -> None:

@@ -105,7 +105,7 @@ def split_log(stored_type: str) -> tuple[str, WriteLog | None]:
     text, mark, tags = rest.partition(TAGS)
     try:
         return plain + mark + tags, _decode(base64.urlsafe_b64decode(text + "=="))
-    except (ValueError, msgspec.DecodeError):  # a client of an older release chose this type
+    except ValueError, msgspec.DecodeError:  # a client of an older release chose this type
         return stored_type, None
 
 

@@ -11,7 +11,7 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -19,7 +19,7 @@ from dss.base.limits import MESSAGE_PRIORITY_MAX
 from dss.server.core.queues.records import READY, Record
 
 if TYPE_CHECKING:
-    Column: TypeAlias = array[int]
+    type Column = array[int]
 else:
     Column = array
 
@@ -155,7 +155,7 @@ class Block:
     def records(self, start: int) -> Iterator[Record]:
         """Iterate over the rows from position `start` on."""
         columns = (column[start:] if column else repeat(0) for column in self.columns)
-        return map(Record, *columns, self.states[start:].translate(_STATE_OF_CODE))
+        return map(Record, *columns, self.states[start:].translate(_STATE_OF_CODE), strict=False)
 
     def position(self, sequence: int) -> int:
         """Return the position of the first row whose sequence number is at least `sequence`."""

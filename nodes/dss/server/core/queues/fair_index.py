@@ -66,7 +66,11 @@ class Rows(msgspec.Struct, frozen=True, gc=False):
         return any(columns[column] for columns, _ in self.blocks)
 
     def deliveries(self, tries: Sequence[int]) -> Sequence[int]:
-        return list(map(add, tries, self.values(UNCOUNTED))) if self.has(UNCOUNTED) else tries
+        return (
+            list(map(add, tries, self.values(UNCOUNTED), strict=False))
+            if self.has(UNCOUNTED)
+            else tries
+        )
 
 
 class FairIndex(MessageIndex):

@@ -155,7 +155,7 @@ def _rows(block: Block) -> Iterator[tuple[int, int, int]]:
     ends, sequences, sizes, metadata_sizes = (
         block.values(column, 0, len(block)) for column in (DUE, SEQUENCE, SIZE, METADATA_SIZE)
     )
-    return zip(ends, sequences, map(int.__add__, sizes, metadata_sizes), strict=True)
+    return zip(ends, sequences, map(int.__add__, sizes, metadata_sizes, strict=False), strict=True)
 
 
 def _kept(failure: Failure, ending: Ending) -> Failure:

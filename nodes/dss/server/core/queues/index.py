@@ -70,7 +70,7 @@ class Span(msgspec.Struct, frozen=True, gc=False):
     def deliveries(self, tries: Sequence[int]) -> Sequence[int]:
         """Return the delivery count of each row, given the values of the TRIES column."""
         if self.block.columns[UNCOUNTED]:
-            return list(map(add, tries, self.values(UNCOUNTED)))
+            return list(map(add, tries, self.values(UNCOUNTED), strict=False))
         return tries
 
     def head(self, count: int) -> Span:

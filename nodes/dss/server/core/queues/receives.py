@@ -174,7 +174,7 @@ class Receives(DeadLetters):
         """
         sizes: Iterable[int] = span.values(blocks.SIZE)
         if self.level >= QUEUES_LEVEL and span.has(blocks.METADATA_SIZE):
-            sizes = map(add, sizes, span.values(blocks.METADATA_SIZE))
+            sizes = map(add, sizes, span.values(blocks.METADATA_SIZE), strict=False)
         return list(accumulate(sizes))
 
     def _deliver(

@@ -109,7 +109,7 @@ class Restores(Sends):
         """Add either dead letters or entries of the history."""
         sequences = range(self._sequence + 1, self._sequence + 1 + len(items))
         index = queue.dead if _state(items[0]) == DEAD else self._history_of(queue)
-        index.extend(map(self._settled_record, sequences, items))
+        index.extend(map(self._settled_record, sequences, items, strict=False))
         self.payloads.add(sequences, encode_payloads([item.message for item in items]))
         self._sequence += len(items)
         self._in_use[queue.name] = queue

@@ -8,7 +8,7 @@ with what CPython allocates.
 from collections.abc import Iterable
 from itertools import chain
 from sys import getsizeof
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -79,8 +79,6 @@ _HEADER_BYTES: Final = 160
 _SPARSE_BYTES: Final = 512
 """A dict that uses more bytes per entry than this is at least three quarters empty."""
 
-_Table = TypeVar("_Table", bound=dict[Any, Any])
-
 
 class Totals(msgspec.Struct, gc=False):
     """Running totals of one index, or of a whole partition."""
@@ -97,7 +95,7 @@ class Totals(msgspec.Struct, gc=False):
     """The sum of `Queue.overhead`, which is not part of `memory`."""
 
 
-def shrunk(table: _Table) -> _Table:
+def shrunk[Table: dict[Any, Any]](table: Table) -> Table:
     """Return a copy of `table` if it is mostly empty, as deletions never shrink a dict."""
     return type(table)(table) if getsizeof(table) > _SPARSE_BYTES * (len(table) + 8) else table
 

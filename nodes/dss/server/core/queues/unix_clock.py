@@ -48,7 +48,7 @@ class UnixClock:
         # Usually, one command has sent all the messages, after the last outage.
         if first_ms == log_times_ms[-1] and self.offsets and first_ms > self.offsets[-1][0]:
             return [self.unix_ms(first_ms)] * len(sequences)
-        return list(map(self.unix_ms, log_times_ms, sequences))
+        return list(map(self.unix_ms, log_times_ms, sequences, strict=False))
 
     def log_ms(self, unix_ms: int) -> int:
         """Return the log time at a Unix time. During an outage, that is the time of its end."""

@@ -109,7 +109,7 @@ def decode_token(token: str) -> tuple[int, tags.Generations]:
     number, _, encoded = token.partition(".")
     try:
         lease, generations = int(number), tags.decode_generations(encoded)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         lease, generations = 0, {}
     if not 0 < lease < 2**63:
         raise Invalid("claim: expected the `claim` value from a claim response", field="claim")

@@ -92,7 +92,7 @@ def decode_states(texts: Sequence[str]) -> States:
         return NO_STATES
     try:
         states = [msgspec.msgpack.decode(base64.urlsafe_b64decode(t), type=TagState) for t in texts]
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         raise Invalid(
             "a tag state must be the `state` of a check-tag response", field="tag_states"
         ) from None

@@ -23,5 +23,5 @@ def decode_cursor(cursor: str) -> str | None:
         data = base64.b64decode(cursor + "=" * (-len(cursor) % 4), b"-_", validate=True)
         check, name = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
         return name.decode() if crc32(name).to_bytes(_CHECK_BYTES) == check else None
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None

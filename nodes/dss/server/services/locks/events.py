@@ -221,7 +221,7 @@ class LockEvents:
 
     async def follow(
         self, number: int, prefix: str, within: tuple[str, ...], quiet_s: float
-    ) -> AsyncGenerator[tuple[int, list[dict[str, Any]]], None]:
+    ) -> AsyncGenerator[tuple[int, list[dict[str, Any]]]]:
         """Yield batches of the lock events that follow event `number`, as they occur.
 
         Each batch has the format that `since` returns. After `quiet_s` seconds without an event

@@ -219,7 +219,7 @@ class LockService:
         else:
             sink.flush()
             encode = CLIENT_CODEC.encode_item
-            items = b"".join(map(encode, request_ids, commands))
+            items = b"".join(map(encode, request_ids, commands, strict=False))
         if commands:
             self._consensus.submit(LOCK_GROUP, request_ids, items, commands, sink)
         if reads:

@@ -30,7 +30,7 @@ def read_copy(path: Path) -> MetadataCopy | None:
         file = msgspec.json.decode((path / NAME).read_bytes(), type=_File)
         is_intact = file.crc == extend_crc(0, file.body)
         return msgspec.msgpack.decode(file.body, type=MetadataCopy) if is_intact else None
-    except (OSError, UnicodeDecodeError, msgspec.MsgspecError):
+    except OSError, UnicodeDecodeError, msgspec.MsgspecError:
         return None
 
 

@@ -72,6 +72,6 @@ def _roles_in(call: asyncio.Future[bytes]) -> StoreRoles | None:
     """Return the record in a finished call's response, or None if the call has failed."""
     try:
         response = STORE_ROLES.response.decode(call.result())
-    except (DssError, asyncio.CancelledError):
+    except DssError, asyncio.CancelledError:
         return None
     return msgspec.convert(response.body["roles"], StoreRoles) if response.status == 200 else None

@@ -2,14 +2,13 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 import msgspec
 
 from dss.base.errors import Invalid, NotFound
 from dss.server.core.queues.commands import Delivered, Message, MessageWithOptions
 
-Kind = TypeVar("Kind")
 AnyMessage = Message | MessageWithOptions
 
 
@@ -135,7 +134,7 @@ def expand_batches(leased: Iterable[Leased]) -> list[Leased]:
     return found
 
 
-def as_kind(kind: type[Kind], body: Any) -> Kind:
+def as_kind[Kind](kind: type[Kind], body: Any) -> Kind:
     """Return a result body as `kind`, converting it if it was decoded from a peer's response."""
     return body if isinstance(body, kind) else msgspec.convert(body, kind)
 

@@ -91,5 +91,5 @@ def _decoded(stored: bytes) -> dict[int, int]:
     """Return the plausible part of a stored record, which may be missing or damaged."""
     try:
         return merged({}, _decode_tokens(stored))
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return {}

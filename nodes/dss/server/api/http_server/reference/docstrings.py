@@ -59,7 +59,7 @@ def _module_docstrings(module: str) -> dict[str, dict[str, str]]:
     """Return the attribute docstrings of a module's classes, by class name and attribute name."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
-    except (KeyError, OSError, SyntaxError, TypeError):
+    except KeyError, OSError, SyntaxError, TypeError:
         return {}
     return {
         node.name: _attribute_docstrings(node)

@@ -7,7 +7,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from itertools import compress
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -61,9 +61,6 @@ STATS: Final = Method[tuple[str, str], dict[int, KeyStats]]("queue.key_stats")
 OVERRIDES: Final = Method[tuple[str, None], dict[int, list[KeyOverride]]]("queue.overrides")
 MEMORY: Final = Method[tuple[str, int], dict[int, int]]("queue.fair_memory")
 
-_Argument = TypeVar("_Argument")
-_Part = TypeVar("_Part")
-
 
 class KeyReader:
     def __init__(self, transport: Transport, partitions: Partitions) -> None:
@@ -89,13 +86,13 @@ class KeyReader:
         """Estimate the memory that making a queue fair takes. Stop counting above `limit`."""
         return sum((await self._collect(MEMORY, _fair_memory, entry, limit)).values())
 
-    async def _collect(
+    async def _collect[Argument, Part](
         self,
-        method: Method[tuple[str, _Argument], dict[int, _Part]],
-        read: Callable[[int, Queue, _Argument], Awaitable[_Part]],
+        method: Method[tuple[str, Argument], dict[int, Part]],
+        read: Callable[[int, Queue, Argument], Awaitable[Part]],
         entry: QueueEntry,
-        argument: _Argument,
-    ) -> dict[int, _Part]:
+        argument: Argument,
+    ) -> dict[int, Part]:
         partitions, request = self._partitions, (entry.name, argument)
         responses, _ = await method.call_each(self._transport, partitions.leaders(), request)
         parts = {number: part for each in responses.values() for number, part in each.items()}
@@ -103,13 +100,13 @@ class KeyReader:
         require_partitions(partitions.layout(entry), parts)
         return parts
 
-    async def _read(
+    async def _read[Argument, Part](
         self,
         partitions: Iterable[int],
-        read: Callable[[int, Queue, _Argument], Awaitable[_Part]],
+        read: Callable[[int, Queue, Argument], Awaitable[Part]],
         name: str,
-        argument: _Argument,
-    ) -> dict[int, _Part]:
+        argument: Argument,
+    ) -> dict[int, Part]:
         machines = self._partitions.machines
         return {
             partition: await read(partition, queue, argument)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import repeat
 from random import getrandbits
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -79,8 +79,6 @@ RELEASE_BACKOFF_S: Final = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
 """The delay before each attempt to release leased messages that never reached their client. The
 delays add up to more than a leader election takes.
 """
-
-Kind = TypeVar("Kind")
 
 
 class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -299,7 +297,7 @@ class Receiver:
         started_s = clock()
         try:
             complete = await self._payloads.complete(queue, leased)
-        except (asyncio.CancelledError, DssError):
+        except asyncio.CancelledError, DssError:
             self.release_undelivered(queue, leased)
             raise
         self._renew_if_late(request, complete, clock() - started_s)
@@ -311,7 +309,7 @@ class Receiver:
         if lease_ms and delay_s > max(TICK_S, lease_ms / LEASE_STEPS / 1_000):
             extend_leases(self._partitions, request.queue, deliveries_of(leased), lease_ms)
 
-    async def _await_or_release(
+    async def _await_or_release[Kind](
         self, queue: str, future: asyncio.Future[Kind], extract: Callable[[Kind], list[Leased]]
     ) -> Kind:
         """Await `future`, the result of a request that leases messages.
@@ -325,7 +323,7 @@ class Receiver:
             future.add_done_callback(partial(self._release_when_done, queue, extract))
             raise
 
-    def _release_when_done(
+    def _release_when_done[Kind](
         self, queue: str, extract: Callable[[Kind], list[Leased]], future: asyncio.Future[Kind]
     ) -> None:
         if not future.cancelled() and future.exception() is None:

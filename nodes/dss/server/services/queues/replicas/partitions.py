@@ -279,7 +279,7 @@ class Partitions:
         """Return True if this node still leads `partition`, and has applied all its commits."""
         try:
             await self._consensus.read(partition_group(partition))
-        except (NoQuorum, Unavailable):
+        except NoQuorum, Unavailable:
             return False
         return True
 
