@@ -15,7 +15,12 @@ from typing import Final
 BASE_LEVEL: Final = 1
 """The initial feature level of a Raft group, also assumed for a node that announces none."""
 FEATURE_LEVEL: Final = 8
-"""The highest feature level that this release supports. It supports all lower ones too."""
+"""The highest feature level that this release supports."""
+SERVED_LEVEL_MIN: Final = 7
+"""The lowest feature level at which a Raft group serves, and which every peer must support.
+
+A log of a lower level is replayed with the rules of that level, and the group then raises it.
+"""
 
 CACHE_HAND_OVER_LEVEL: Final = 3
 """The lowest feature level at which a stopping cache node passes its keys to another node."""
