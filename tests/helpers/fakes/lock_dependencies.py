@@ -8,6 +8,7 @@ import msgspec
 
 from dss.base.errors import NoQuorum
 from dss.base.ids import LOCK_GROUP
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.api.common.audit import AuditLog
 from dss.server.api.common.callers import Caller
 from dss.server.core.locks.commands import LOG_CODEC
@@ -21,6 +22,8 @@ class FakeConsensus:
 
     def __init__(self, machine: LockMachine | None = None, leader: str | None = "lock-1") -> None:
         self.lock_machine = machine or LockMachine()
+        if machine is None:
+            self.lock_machine.set_level(0, 0, SERVED_LEVEL_MIN)
         self.leader = leader
         self.bootstrapped = True
         self.index = 0

@@ -108,7 +108,7 @@ class Installation(BackgroundService):
 
     @property
     def id(self) -> str:
-        """The installation id, or "" below feature level 6 and until this node has learned it."""
+        """The installation id, or "" until this node has learned it."""
         return self._saved.installation
 
     @property
@@ -240,7 +240,7 @@ class Installation(BackgroundService):
             reason = f"{peer.node_id} has seen a newer copy of the data directory of {me}"
             self._on_outdated(EntriesLost(reason))
             return reason
-        # A peer that was rolled back to 0.2.0 sends no starts.
+        # A peer that has retracted its start sends none.
         seen = saved.peers.get(peer.node_id) if theirs.starts else None
         if is_reverted(peer.incarnation, theirs.starts, seen):
             return f"{peer.node_id} has an older copy of its data directory. Put the latest back"

@@ -1,6 +1,6 @@
 """`lineage.json`: a data directory's installation, and the starts that it has seen.
 
-Earlier releases ignore the file. If it is missing, the log's copy supplies the starts.
+If the file is missing, the log's copy supplies the starts.
 """
 
 from pathlib import Path

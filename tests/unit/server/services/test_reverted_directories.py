@@ -56,7 +56,7 @@ def test_copy_without_a_lineage_on_a_full_disk__stops(tmp_path, monkeypatch):
     assert (refuses, stops) == (True, True)
 
 
-def test_rollback_to_an_older_release_and_many_unseen_starts__are_accepted(tmp_path):
+def test_retracted_start_and_many_unseen_starts__are_accepted(tmp_path):
     peer = start(tmp_path / "peer", "peer")
     connect(start(tmp_path / "node"), peer)
     assert not peer.refusal(hello("node", NO_LINEAGE))

@@ -21,7 +21,7 @@ from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import read_json
 from dss.server.api.common.routes import Operation, Route
 from dss.server.config.scopes import CACHE_WRITE
-from dss.server.core.mesi.agent import ID_EXPIRED, ID_UNSUPPORTED
+from dss.server.core.mesi.agent import ID_EXPIRED
 from dss.server.core.mesi.messages import RequestId
 from dss.server.services.cache.service import CacheService
 
@@ -73,10 +73,8 @@ async def _finish(operation: Operation, args: Any, started: Awaitable[Any]) -> R
     return operation.render(args, await started)
 
 
-def parse_request_id(service: CacheService, uuid: str) -> RequestId:
+def parse_request_id(uuid: str) -> RequestId:
     """Return the time and the random bits of a UUID of version 7, or raise Conflict."""
-    if not service.supports_request_ids:
-        raise Conflict("feature_level", ID_UNSUPPORTED)
     number = int(uuid.replace("-", ""), 16)
     time_ms = number >> 80
     if time_ms > time.time_ns() // 1_000_000 + CACHE_ID_AHEAD_MS:

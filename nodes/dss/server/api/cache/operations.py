@@ -54,7 +54,7 @@ def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[Cach
         ttl_ms=args.ttl_ms,
         keep_expiry=keep_expiry,
         create=args.create,
-        request_id=None if args.request_id is None else parse_request_id(service, args.request_id),
+        request_id=None if args.request_id is None else parse_request_id(args.request_id),
         states=tags.decode_states(args.tag_states),
     )
 

@@ -65,7 +65,7 @@ def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[CacheResult]
             "without if_match, claim or a ttl_ms of 0",
             field="request_id",
         )
-    request_id = parse_request_id(service, args.request_id)
+    request_id = parse_request_id(args.request_id)
     return operations.put(service, args, None, if_none_match, request_id=request_id, states=states)
 
 

@@ -134,8 +134,8 @@ class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     boot_id: str
     """A random id that changes with every start of the process."""
     installation_id: str = ""
-    """The random id that the cluster got when it was created or restored. Absent below feature
-    level 6, and until the node has learned it.
+    """The random id that the cluster got when it was created or restored. Absent until the node
+    has learned it.
     """
     feature_level: int
     """The highest feature level that the node is configured to support."""

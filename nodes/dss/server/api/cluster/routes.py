@@ -59,8 +59,8 @@ class ClusterView(msgspec.Struct, kw_only=True):
     nodes: list[NodeView]
     """All configured nodes, including the responding node."""
     installation_id: str = ""
-    """The random id that the cluster got when it was created or restored. Empty below feature level
-    6, and until the node has learned it.
+    """The random id that the cluster got when it was created or restored. Empty until the node has
+    learned it.
     """
 
 

@@ -214,12 +214,7 @@ def build_app(
         )
         app.router.add_route(route.method, route.path, handler)
     tokens = guard is not None
-    documents = {
-        "names": _built_once(lambda: _openapi().document(node_routes, tokens=tokens)),
-        "paths": _built_once(
-            lambda: _openapi().document(node_routes, tokens=tokens, path_ids=True)
-        ),
-    }
+    document = _built_once(lambda: _openapi().document(node_routes, tokens=tokens))
     page = _built_once(lambda: _openapi().docs_page(node_routes, tokens=tokens))
 
     async def metrics(request: web.Request) -> web.Response:
@@ -227,9 +222,11 @@ def build_app(
         return web.Response(body=body, headers={"Content-Type": METRICS_TYPE})
 
     async def openapi_json(request: web.Request) -> web.Response:
-        document = documents.get(request.query.get("operation_ids", "names"))
-        if document is None:
-            raise Invalid("operation_ids must be names or paths", field="operation_ids")
+        if request.query.get("operation_ids", "names") != "names":
+            # Ignoring the parameter would silently rename every method of a generated client.
+            raise Invalid(
+                "operation ids are always names: remove operation_ids", field="operation_ids"
+            )
         return web.Response(body=await document(), content_type="application/json")
 
     async def docs(request: web.Request) -> web.Response:

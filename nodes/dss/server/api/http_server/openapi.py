@@ -79,22 +79,14 @@ _PROBLEM_EXAMPLE: Final = {
 }
 
 
-def document(
-    node_routes: Sequence[Route], *, tokens: bool = False, path_ids: bool = False
-) -> bytes:
+def document(node_routes: Sequence[Route], *, tokens: bool = False) -> bytes:
     """Return the OpenAPI document as JSON.
 
     Args:
         node_routes: the routes that app.py adds on every node.
         tokens: True if the routes under /v1 require a bearer token.
-        path_ids: True for the operation ids of earlier releases, which are derived from the path.
     """
-    api = describe(routes_by_role(node_routes), tokens=tokens)
-    if path_ids:
-        for path, operations in api["paths"].items():
-            for method, operation in operations.items():
-                operation["operationId"] = _path_id(method, path)
-    return msgspec.json.encode(api)
+    return msgspec.json.encode(describe(routes_by_role(node_routes), tokens=tokens))
 
 
 def docs_page(node_routes: Sequence[Route], *, tokens: bool = False) -> bytes:
@@ -167,7 +159,7 @@ def _operation(
         }
 
     operation: dict[str, Any] = {
-        "operationId": route.id or _path_id(route.method, route.path),
+        "operationId": route.id,
         "summary": route.summary,
         "description": " ".join([doc.description, *_access_notes(route)]),
         "tags": [_tag(route.path)],
@@ -259,11 +251,6 @@ def _headers(names: Sequence[str]) -> dict[str, Any]:
         for name, (kind, text) in RESPONSE_HEADERS.items()
         if name in names
     }
-
-
-def _path_id(method: str, path: str) -> str:
-    """Derive a unique id from a route's method and path, such as `post_v1_locks_name_acquire`."""
-    return "_".join([method.lower(), *re.findall(r"\w+", path)])
 
 
 def _tag(path: str) -> str:

@@ -201,11 +201,7 @@ class Handlers:
         return await self._break(route, request, name, reason)
 
     async def break_holders(self, route: Route, request: web.Request) -> web.Response:
-        """Force-release a lock from the given holders only.
-
-        This is a route of its own, because an older node would ignore a condition on the DELETE
-        route, and release the lock from whichever client holds it.
-        """
+        """Force-release a lock from the given holders only."""
         name, body = path_name(request), await read_json(request, schemas.BreakRequest)
         return await self._break(route, request, name, body.reason, tuple(body.tokens))
 

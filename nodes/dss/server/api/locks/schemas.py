@@ -180,7 +180,7 @@ class KeepaliveAnswer(SessionAnswer):
 
     revoked: list[RevokedLock] | msgspec.UnsetType = msgspec.UNSET
     """The session's 16 most recently force-released locks, oldest first. Every keepalive repeats
-    them. Absent below feature level 5.
+    them.
     """
 
 

@@ -192,7 +192,7 @@ class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
     """
     retry_cause: str | None = None
     """How the last failed attempt of a message that is being retried has ended: `nacked` or
-    `expired`. Absent if no attempt has failed, and below feature level 5.
+    `expired`. Absent if no attempt has failed.
     """
     retry_reason: str | None = None
     """The reason that the consumer gave for that attempt. Absent if it gave none."""

@@ -95,7 +95,7 @@ async def list_queues(service: QueueService, args: ListRequest, caller: Caller) 
         start = bisect_right(names, args.cursor or "")
     else:
         start = _position(args.cursor or "0")
-        values = await service.figures(figure, names)
+        values = await service.figures(figure)
         names.sort(key=lambda name: -values.get(name, -1))
     end = start + (args.limit or len(names))
     page = names[start:end]

@@ -113,7 +113,7 @@ class ReceiveRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The visibility timeout for these messages, in ms. If null, the queue's setting applies."""
     provisional: bool = False
     """If true, a lease that expires does not count as an attempt, unless the consumer has extended
-    it with `started`. It has no effect below feature level 5.
+    it with `started`.
     """
 
 
@@ -131,9 +131,7 @@ class SettleRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 class _RefundingRequest(SettleRequest, forbid_unknown_fields=True):
     unstarted: bool = False
-    """True if the work was never started, which refunds the delivery's tokens to the rate limits.
-    It has no effect below feature level 6.
-    """
+    """True if the work never started, which refunds the delivery's tokens to the rate limits."""
 
 
 class AckRequest(_RefundingRequest, forbid_unknown_fields=True):
@@ -144,7 +142,7 @@ class AckRequest(_RefundingRequest, forbid_unknown_fields=True):
     )
     """How the work has ended, for the task's status and the queue's history. `retried` means that
     the task was sent again as a new message, and `started` that it runs after this ack. If null,
-    the state is `acknowledged`. It has no effect below feature level 7.
+    the state is `acknowledged`.
     """
     reason: Reason = ""
     """The error of this attempt, which the queue's history keeps."""
@@ -156,17 +154,15 @@ class ReleaseRequest(_RefundingRequest, forbid_unknown_fields=True):
     """Identifies the received messages to requeue: either `receipts` or one `receipt`."""
 
     delay_ms: LongDelayMs = 0
-    """How long to wait before the messages are redelivered, in ms. It needs feature level 5."""
+    """How long to wait before the messages are redelivered, in ms."""
     interrupted: bool = False
     """True if the work had started, and was stopped for a reason other than the message. After five
     `interruptions`, such a release counts as an attempt.
     """
     snoozed: bool = False
-    """True if the work has itself requested the delay. From feature level 6, that resets
-    `interruptions`.
-    """
+    """True if the work has itself requested the delay. That resets `interruptions`."""
     reason: Reason = ""
-    """Why the messages wait. From feature level 6, listings show it."""
+    """Why the messages wait. Listings show it."""
 
 
 class NackRequest(SettleRequest, forbid_unknown_fields=True):
@@ -201,7 +197,7 @@ class ExtendRequest(SettleRequest, forbid_unknown_fields=True):
     with `tries` above `max_deliveries`. A consumer can then store the failure and reject it.
     """
     draining: bool = False
-    """Like `started`, for a consumer that is shutting down. From feature level 6, the expiry of
+    """Like `started`, for a consumer that is shutting down. The expiry of
     this lease does not add to `interruptions`.
     """
 
@@ -270,8 +266,7 @@ class ReceivedMessage(msgspec.Struct, omit_defaults=True):
     """
     token: int | None = None
     """A fencing token, which increases with every delivery. Messages with the same ordering key
-    therefore get increasing tokens. Absent until the cluster is upgraded to feature level 3 (the
-    version of its feature set).
+    therefore get increasing tokens.
     """
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     """The JSON payload, exactly as it was sent. Absent if the payload is binary."""
@@ -490,7 +485,7 @@ def with_options(
     if new.ttl_ms is None and new.dedup_id is None and new.unique_id is None and not new.priority:
         if not delay_ms:
             return message
-        # Use a plain Message for a short delay, because older releases understand it.
+        # A plain Message holds a short delay, and is smaller in the log.
         if delay_ms <= VISIBILITY_MS_MAX:
             return msgspec.structs.replace(message, delay_ms=delay_ms)
     if new.ttl_ms is not None and new.ttl_ms <= delay_ms:

@@ -24,7 +24,7 @@ from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.types import AnyMessage, Outcome, SentRange
 
 _REFUSALS: Final = (Overloaded.status, Conflict.status, Invalid.status)
-"""The statuses of a batch that is too large, or has an option that needs a higher feature level."""
+"""The statuses of a batch that is too large, or has an option that its queue refuses."""
 
 
 class SendRequest(msgspec.Struct, frozen=True):

@@ -116,9 +116,7 @@ async def _shared_reason(service: QueueService, queue: str, workers: WorkerRecor
         return _because("queued")
     consumers = await service.consumers.collect(queue, TIMEOUT_MS)
     known = {one.client for one in workers.items}
-    # An older node lists its consumers, but not the workers that are busy with other queues.
-    has_older_node = not set(workers.missing_nodes) <= set(consumers.missing_nodes)
-    if has_older_node or any(
+    if any(
         one.id not in known and (one.waiting or (one.received and one.working))
         for one in consumers.items
     ):

@@ -36,7 +36,7 @@ class WorkerView(msgspec.Struct):
     """The worker's queues, among those that the request covers."""
     state: str
     """`running`, `stopping`, `blocked` (its event loop is), `unresponsive` (its heartbeat is
-    overdue), or `unknown` if it sends no heartbeats, like the workers of older releases.
+    overdue), or `unknown` if it sends no heartbeats.
     """
     silent_ms: int
     """The time since the worker's last heartbeat, or else since its last request, in ms."""
@@ -58,7 +58,7 @@ class WorkerList(msgspec.Struct):
     total: int
     """The number of workers, including those beyond the limit."""
     missing_nodes: list[str]
-    """The queue nodes whose workers are unknown, because they are down or run an older release."""
+    """The queue nodes whose workers are unknown, because they do not respond."""
 
 
 class RunningTask(RunningAttempt, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -80,7 +80,7 @@ class RunningTasks(msgspec.Struct):
     total: int
     """The number of reported tasks, including those beyond the limit."""
     missing_nodes: list[str]
-    """The queue nodes whose workers are unknown, because they are down or run an older release."""
+    """The queue nodes whose workers are unknown, because they do not respond."""
 
 
 def worker_view(one: WorkerRecord) -> WorkerView:

@@ -9,7 +9,6 @@ Schema version 1 (`PRAGMA user_version`) has these tables:
 * `slots(slot, epoch, owner, sequence)`: the process that owns each hash slot, the version of its
   hash ring (`epoch`), and the newest value version used in the slot (`sequence`).
 * `floors(slot, floor)`: after a data loss, values with a version up to `floor` count as missing.
-  Older releases ignore this table, and can share the file with this release.
 * `meta(name, value)`: the cluster's id, the installation's mark and any challenge (tenancy.py), and
   its highest fencing tokens (services/rollback/).
 

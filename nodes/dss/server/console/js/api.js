@@ -7,8 +7,6 @@ const READ_TIMEOUT_MS = 12000;
 const EMPTY_PAGES_MAX = 20;
 const RETRY_MS = 15000;
 const RETRY_BACKOFF_MS = 500;
-const OLDER_NODE =
-  "A node runs an older release, which lacks this operation. Finish the upgrade, or use the dss command";
 const TOKEN_KEY = "dss-token";
 
 /** Emits `refresh` when the data may have changed, and `unauthenticated` for a 401 response. */
@@ -70,8 +68,7 @@ async function send(method, url, body, more) {
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));
   if (response.status === 401) events.dispatchEvent(new Event("unauthenticated"));
-  const stated = problem.code === "unknown_route" ? OLDER_NODE : problem.detail;
-  const detail = stated ?? `The server responded with status ${response.status}.`;
+  const detail = problem.detail ?? `The server responded with status ${response.status}.`;
   throw new ApiError(response.status, problem.code, detail, problem);
 }
 

@@ -22,8 +22,7 @@ export async function loadCluster(previous) {
   for (const node of nodes) {
     const samples = [...known(node.id), ...(node.data?.traffic.samples ?? [])];
     node.samples = samples.filter(({ at_ms }) => at_ms > samples.at(-1).at_ms - HISTORY_MS);
-    node.isOlderRelease = node.error?.status === 404;
-    node.isDown = !node.data && !node.isOlderRelease;
+    node.isDown = !node.data;
   }
   const caller = nodes.find((node) => node.data?.caller)?.data.caller;
   return { id: view.cluster_id, servedBy: view.node_id, caller, nodes };

@@ -42,14 +42,10 @@ export function nodeProblems(nodes) {
   ]);
 }
 
-function* ofNode({ id, role, data, error, isDown, isOlderRelease }, down) {
+function* ofNode({ id, role, data, error, isDown }, down) {
   if (isDown) {
     const next = `${error.message}. Check its process or pod, and read its log.`;
     yield problem("bad", `${id} is unreachable`, next);
-  }
-  if (isOlderRelease) {
-    const next = "Finish the rolling upgrade to see its status here.";
-    yield problem("info", `${id} runs an older release`, next);
   }
   if (!data) return;
   const reported = Object.entries(data.problems ?? {});

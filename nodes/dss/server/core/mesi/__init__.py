@@ -17,7 +17,6 @@ Terms used throughout this package:
 * A *load lease* lets one client load a missing value. The public API calls it a `claim`.
 * A *failover home* serves the keys of a home that is down. The *successor* is the node that runs
   the failover home.
-* A *legacy* node runs a release below feature level 3, which has no failover and no load leases.
 
 Start reading at `agent.py` for the requester, `directory.py` for the home, and `takeover.py` for
 failover.

@@ -41,7 +41,6 @@ from typing import Any, Final
 
 from dss.base import limits
 from dss.server.core.mesi.combining import RequestBatch
-from dss.server.core.mesi.conditions import unsupported_by_legacy
 from dss.server.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
@@ -150,10 +149,6 @@ LOAD_LEASE_ENDED: Final = (
     "the claim is no longer valid, so nothing was stored: load the value again"
 )
 ID_EXPIRED: Final = "request_id_expired"
-ID_UNSUPPORTED: Final = (
-    "a cache node of an older release does not support request ids: nothing was done; send the "
-    "request without one"
-)
 BUSY_KEY: Final = (
     "too many requests wait for this key, which are served one by one: send fewer at once, or "
     "spread them over several keys"
@@ -471,9 +466,8 @@ class Agent:
         self.routes.expect_failover(home, now_ms + self._failover_wait_ms)
 
     def _expect_replacement(self, node: str, now_ms: int) -> None:
-        if not self.routes.is_legacy(node):
-            for home in (node, *self.routes.homes_at(node)):
-                self.expect_failover(home, now_ms)
+        for home in (node, *self.routes.homes_at(node)):
+            self.expect_failover(home, now_ms)
 
     def on_lease_length(self, home: str, lease_ms: int) -> None:
         """Record the lease length that node `home` uses for cached copies of its keys.
@@ -630,8 +624,7 @@ class Agent:
         op, waiting = batch.op, line.waiting
         if waiting is None:
             waiting = line.waiting = deque()
-        joins = waiting and (type(op) is Read or not self._home_is_legacy(line.key))
-        if joins and waiting[-1].try_add(op, now_ms):
+        if waiting and waiting[-1].try_add(op, now_ms):
             return
         if len(waiting) < limits.CACHE_LINE_QUEUE_MAX:
             waiting.append(batch)
@@ -799,17 +792,6 @@ class Agent:
             )
             self._forget_if_idle(line)
             return
-        if (
-            type(op) is Write
-            and self.routes.is_legacy(node)
-            and self._refuse_if_unsupported(op, refs)
-        ):
-            self._forget_if_idle(line)
-            return
-        if batch.ids and not self.routes.supports_watches(node):
-            self._refuse(refs, 409, "feature_level", f"{describe_key(line.key)}: {ID_UNSUPPORTED}")
-            self._forget_if_idle(line)
-            return
         request = self._next_request
         self._next_request += 1
         floor = next(iter(self._pending), request)
@@ -949,27 +931,6 @@ class Agent:
     def _probe_if_due(self, node: str, now_ms: int) -> None:
         if self._detector.may_probe(node, now_ms):
             self._probe(node, now_ms)
-
-    def _home_is_legacy(self, key: str) -> bool:
-        return self.routes.is_legacy(self.routes.node_of(self._home_of(key)))
-
-    def _refuse_if_unsupported(self, op: Write, refs: list[int]) -> bool:
-        """Refuse a write that uses a feature which the key's home node is too old to support.
-
-        Call this only if that node runs an older release. Return True if the write was refused.
-        """
-        feature = unsupported_by_legacy(op)
-        key = describe_key(op.key)
-        if len(refs) > 1:  # combined before a legacy process became the home
-            reason = "its home node changed, so nothing was written: retry the request"
-            self._refuse(refs, 503, "home_unavailable", f"{key}: {reason}", retry_after_ms=1)
-        elif op.claim:
-            self._refuse(refs, 412, "claim_ended", f"{key}: {LOAD_LEASE_ENDED}")
-        elif feature:
-            reason = f"a cache node of an older release does not support {feature}"
-            text = f"{key}: {reason}: nothing was done; upgrade all nodes first"
-            self._refuse(refs, 409, "feature_level", text)
-        return bool(len(refs) > 1 or op.claim or feature)
 
     def _refuse_busy(self, line: Line, batch: RequestBatch, cause: str) -> None:
         reason = f"{describe_key(line.key)}: {cause}"

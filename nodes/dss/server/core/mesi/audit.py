@@ -62,7 +62,7 @@ class Audit:
         for key in found:
             txn = agent.readable_txn(key, now_ms)
             home = self._home_of(key)
-            if txn and agent.routes.reachable.get(home) and not agent.routes.is_legacy(home):
+            if txn and agent.routes.reachable.get(home):
                 by_home.setdefault(home, []).append((key, txn))
         for home, copies in by_home.items():
             boot = agent.routes.boots[home]

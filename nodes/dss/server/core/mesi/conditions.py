@@ -1,13 +1,8 @@
-"""Checks on a cache write.
-
-They test its preconditions, whether it would overflow a counter, and whether nodes of older
-releases support it.
-"""
+"""Checks on a cache write: its preconditions, and whether it would overflow a counter."""
 
 from typing import Final
 
-from dss.server.core.mesi.effects import Write
-from dss.server.core.mesi.messages import ANY_VERSION, TAGS, TOUCH, GetExclusive, Record
+from dss.server.core.mesi.messages import ANY_VERSION, TAGS, GetExclusive, Record
 
 INTEGER_MAX: Final = 2**63 - 1
 
@@ -52,13 +47,3 @@ def counter_type(stored_type: str) -> str:
     plain, mark, tags = stored_type.partition(TAGS)
     is_json = plain.partition(";")[0].strip() == "application/json"
     return (plain if is_json else "text/plain; charset=utf-8") + mark + tags
-
-
-def unsupported_by_legacy(op: Write) -> str:
-    """Name the feature of `op` that nodes of older releases lack, or return "" if there is none.
-
-    Older releases are those below feature level 3.
-    """
-    if op.op == TOUCH:
-        return "setting a new TTL (touch)"
-    return "increments that keep the counter's TTL" if op.keep_ttl else ""

@@ -33,12 +33,6 @@ class LinkUp(msgspec.Struct, frozen=True, gc=False):
 
     peer: str
     boot: str
-    supports_failover: bool = False
-    """True if both nodes are at feature level 3 or above. That level adds failover of a node's
-    keys, single-flight loading (load leases) and TTL updates (TOUCH).
-    """
-    supports_watches: bool = False
-    """True if both nodes are at feature level 4 or above, which adds watches and request ids."""
 
 
 class LinkDown(msgspec.Struct, frozen=True, gc=False):

@@ -33,8 +33,7 @@ Safety does not depend on these messages arriving. During a handover no values a
 backing store checks the slot's owner in every operation. A request that reaches the wrong node is
 refused without effect, and is retried.
 
-If a node of an older release is connected or the handover times out, H simply keeps serving until
-it exits.
+If the handover times out, H simply keeps serving until it exits.
 """
 
 from collections import deque
@@ -219,9 +218,6 @@ class Handover:
         if known is None or known.boot != event.boot:
             self._leaving.pop(event.peer, None)
             self._lease_lengths.pop(event.peer, None)
-        if not event.supports_failover:
-            self._end_failover(event.peer, event.boot)  # a legacy node never sends Serving
-            return
         self._send(event.peer, Hello(self._own.epoch, event.boot, self._agent.lease_ms))
         is_replaced = self._agent.routes.node_of(self._own.me) != self._own.me
         for home in () if is_replaced else self.replaced_homes:
@@ -242,13 +238,11 @@ class Handover:
     def on_leave(self, now_ms: int) -> None:
         """Start handing this node's keys over to a peer, for a graceful shutdown.
 
-        Skip the handover if this node is not serving, has no connected peer, or has a peer that
-        does not support failover.
+        Skip the handover if this node is not serving, or has no connected peer.
         """
         if self.stage is not Stage.SERVING:
             return
-        able = self._links and all(link.supports_failover for link in self._links.values())
-        if not able or self._own.unavailable_reason(now_ms):
+        if not self._links or self._own.unavailable_reason(now_ms):
             self.stage = Stage.DONE
             return
         self.stage = Stage.DRAINING
@@ -413,10 +407,8 @@ class Handover:
         """
         connected = [
             peer
-            for peer, link in self._links.items()
-            if link.supports_failover
-            and peer not in self._leaving
-            and self._agent.routes.is_usable(peer)
+            for peer in self._links
+            if peer not in self._leaving and self._agent.routes.is_usable(peer)
         ]
         return sorted(connected, key=lambda peer: (peer < self._own.me, peer))
 
@@ -462,10 +454,9 @@ class Handover:
             failover_home.end()
 
     def _broadcast(self, message: HandoverMessage) -> None:
-        """Send `message` to every connected peer that supports failover."""
-        for peer, link in self._links.items():
-            if link.supports_failover:
-                self._send(peer, message)
+        """Send `message` to every connected peer."""
+        for peer in self._links:
+            self._send(peer, message)
 
     def _send(self, peer: str, message: HandoverMessage) -> None:
         self._out.append(Send(peer, message))

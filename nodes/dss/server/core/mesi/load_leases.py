@@ -207,7 +207,7 @@ class LoadLeaseTable:
         reason: str = "",
     ) -> None:
         if not self._is_alive(peer, boot):
-            return  # the peer's new process may be a legacy release that cannot decode the reply
+            return
         self._send(
             peer,
             LoadLeaseReply(

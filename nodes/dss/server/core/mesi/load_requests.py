@@ -113,7 +113,7 @@ class LoadRequester:
 
     def on_watch(self, op: Watch, now_ms: int) -> None:
         node = self._node_of(op.key)
-        if not self._agent.routes.supports_watches(node):
+        if not node:
             self._agent.emit(CacheResult(op.ref, 204))
             return
         request = self._send_request(node, op.key, op.version, 0, op.wait_ms)
@@ -220,9 +220,7 @@ class LoadRequester:
         key = load.op.key
         node = self._node_of(key)
         if not node:
-            self._respond(
-                load, 0, "its home node is unreachable, or too old to grant claims", now_ms
-            )
+            self._respond(load, 0, "its home node is unreachable", now_ms)
             return
         if len(self._pending) >= limits.CACHE_PENDING_MAX:
             self._respond(load, 0, "this node has too many pending cache requests", now_ms)
@@ -271,14 +269,10 @@ class LoadRequester:
         self._agent.emit(replace(read_result, claim=claim, key=load.op.key))
 
     def _node_of(self, key: str) -> str:
-        """Return the node to ask for the right to load the key's value.
-
-        Return "" if that node is unreachable, or runs an older release that cannot grant that
-        right.
-        """
+        """Return the node that grants the key's load lease, or "" if it is unreachable."""
         routes = self._agent.routes
         node = routes.node_of(self._home_of(key))
-        return node if routes.is_usable(node) and not routes.is_legacy(node) else ""
+        return node if routes.is_usable(node) else ""
 
     def _release(self, node: str, key: str, claim: int, *, failed: bool = False) -> None:
         agent = self._agent

@@ -92,7 +92,7 @@ class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
             token, the write succeeds only if the token is still valid.
         count: the number of client writes combined into this request. The home allocates that many
             versions and returns the last one.
-        request_ids: the ids of the combined client writes, if they have any. Needs feature level 4.
+        request_ids: the ids of the combined client writes, if they have any.
         deltas: with `request_ids`, the amount that each of the combined increments adds.
     """
 
@@ -259,7 +259,7 @@ class LeaseGrant(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False)
     boot: str = ""
 
 
-# --- handover (handover.py): only to nodes of feature level 3 ------------------------------
+# --- handover (handover.py) ---------------------------------------------------------------
 
 
 class Leaving(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
@@ -330,7 +330,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
     lease_ms: int
 
 
-# --- takeover (ownership.py, takeover.py): only to nodes of feature level 3 ----------------
+# --- takeover (ownership.py, takeover.py) -------------------------------------------------
 
 
 class OwnershipCheck(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
@@ -372,7 +372,7 @@ class HomeFailedAck(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=Fal
     home_boot: str
 
 
-# --- audit (audit.py): only to nodes of feature level 3 ----------------------------------------
+# --- audit (audit.py) ---------------------------------------------------------------------
 
 
 class AuditRequest(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
@@ -394,7 +394,7 @@ class AuditReply(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False)
     copies: tuple[tuple[str, int], ...]
 
 
-# --- load leases (load_leases.py, load_requests.py): only to nodes of feature level 3 ------
+# --- load leases (load_leases.py, load_requests.py) ---------------------------------------
 
 
 class GetLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=False):
@@ -405,8 +405,7 @@ class GetLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=Fals
 
     Attributes:
         version: the version that the requester read, or 0 if the key was missing.
-        load_ms: the duration of the lease. 0 makes the request a watch (watches.py), which needs
-            feature level 4.
+        load_ms: the duration of the lease. 0 makes the request a watch (watches.py).
         park_ms: how long the request may wait at the key's home node while another client loads a
             missing value.
     """
@@ -444,7 +443,7 @@ class LoadLeaseReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=Fa
 class EndLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
     """Releases the load lease (a client's right to load the key's value) whose token is `claim`.
 
-    `failed` is True if the load produced no value. Nodes of older releases ignore that field.
+    `failed` is True if the load produced no value.
     """
 
     key: str

@@ -294,7 +294,7 @@ class CacheNode:
     def _prolongs_wait(self, event: Receive, now_ms: int) -> bool:
         """Return True if a request would extend the lease of a peer that receives nothing.
 
-        A peer of 0.2.0 keeps sending through a one-way cut, so writes would wait for it forever.
+        A peer can keep renewing through a one-way cut, so writes would wait for it forever.
         """
         extends_lease = type(event.message) in (Renew, GetShared, GetExclusive, GetLoadLease)
         is_recent = now_ms < self.agent.routes.silent[event.peer] + self.agent.lease_ms

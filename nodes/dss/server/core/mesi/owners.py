@@ -8,7 +8,7 @@ UNKNOWN_BOOT: Final = "?"
 class SlotOwner(NamedTuple):
     """A process that owns hash slots.
 
-    A home, and a successor of release 0.2.0 or earlier, have only the first two fields.
+    A home has only the first two fields, and so has a successor that 0.2.0 or earlier stored.
     """
 
     node: str

@@ -108,11 +108,8 @@ class OwnershipLease:
     # --- events -----------------------------------------------------------------------------
 
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
-        if event.supports_failover:
-            self._links[event.peer] = None
-            self._send_check(event.peer, now_ms)
-        else:
-            self._links.pop(event.peer, None)
+        self._links[event.peer] = None
+        self._send_check(event.peer, now_ms)
 
     def on_link_down(self, peer: str) -> None:
         self._links.pop(peer, None)

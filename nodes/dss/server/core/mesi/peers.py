@@ -17,8 +17,6 @@ class PeerProcess:
     """The process of a peer that was last connected."""
 
     boot: str = ""
-    is_legacy: bool = False
-    """True for a release without ownership leases, whose keys can never be taken over."""
     lease_ms: int = 0
     """0 until the process has announced it."""
     is_responsive: bool = False
@@ -73,7 +71,7 @@ class Peers:
         peer = self.processes[event.peer]
         if peer.boot != event.boot:
             peer.boot, peer.lease_ms = event.boot, 0
-        peer.is_legacy, peer.is_responsive = not event.supports_failover, event.supports_failover
+        peer.is_responsive = True
         peer.checked_ms = peer.acked_ms = now_ms
 
     def on_link_down(self, name: str) -> None:

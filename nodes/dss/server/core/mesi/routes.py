@@ -30,9 +30,6 @@ class Routes:
         self.refused: dict[str, None] = {}
         """The homes whose successor has refused a key since it announced the failover."""
         self._discovery_until_ms = discovery_until_ms
-        self._level_3_nodes: dict[str, None] = {me: None}
-        """The nodes whose release supports failover and load leases (feature level 3 or above)."""
-        self._level_4_nodes: dict[str, None] = {me: None}
         self.keys_moved = False
         """Set when a node's keys may have moved to another node, and cleared by its reader."""
         self._successors: dict[str, str] = {}
@@ -89,18 +86,6 @@ class Routes:
         """Note that `home` may have failed, and a peer may take over its keys by `until_ms`."""
         self._failover_until_ms[home] = until_ms
 
-    def is_legacy(self, node: str) -> bool:
-        """Return True if `node` runs an older release, below feature level 3.
-
-        Such a node does not support single-flight loading, TTL updates (TOUCH) or increments with
-        `keep_ttl`.
-        """
-        return node not in self._level_3_nodes
-
-    def supports_watches(self, node: str) -> bool:
-        """Return True if `node` supports watches and request ids, which share a feature level."""
-        return node in self._level_4_nodes
-
     def has_left(self, home: str) -> bool:
         return self._left.get(home) == self.boots.get(home, "")
 
@@ -108,14 +93,6 @@ class Routes:
         self.boots[event.peer] = event.boot
         self.reachable[event.peer] = True
         self.silent.pop(event.peer, None)
-        if event.supports_failover:
-            self._level_3_nodes[event.peer] = None
-        else:
-            self._level_3_nodes.pop(event.peer, None)
-        if event.supports_watches:
-            self._level_4_nodes[event.peer] = None
-        else:
-            self._level_4_nodes.pop(event.peer, None)
 
     def on_lost(self, node: str) -> None:
         """Mark `node` unreachable. If it was serving keys for other nodes, forget those routes."""

@@ -218,7 +218,7 @@ class TakeoverMonitor:
         for name, home in self._homes.items():
             is_healthy = self._peers.is_healthy(name, now_ms)
             is_served = is_healthy and self._agent.routes.is_serving(name) and not home.takeover
-            if is_served or is_leaving or self._peers.processes[name].is_legacy:
+            if is_served or is_leaving:
                 home.due_ms, home.probed_ms, home.doubted_until_ms = FOREVER_MS, NEVER_MS, 0
                 home.was_reversed = False
                 continue
@@ -290,7 +290,7 @@ class TakeoverMonitor:
         if self._has_given_up(owner):
             return False
         has_announced = home.successors.get(owner.node, ("",))[0] == owner.boot
-        # A successor of release 0.2.0 keeps slots that it cannot serve, and never recovers one.
+        # Only an owner with an attempt number gives up the slots that it cannot serve.
         if has_announced and (owner.attempt or name not in agent.routes.refused):
             agent.route_to(name, owner.node, now_ms)
             return True

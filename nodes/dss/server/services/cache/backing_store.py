@@ -59,7 +59,7 @@ a node's slots takes about 8 s.
 CLOCK_SEQUENCE_MIN: Final = 10**12
 """Only a release below feature level 3 starts a slot's sequence at 0, and not from the clock."""
 WITHOUT_LEASE: Final = "/unleased"
-"""Ends the name of an owner of a later release whose FEATURE_LEVEL_MAX is below 3."""
+"""Ends the stored name of an owner that a later release ran below feature level 3."""
 
 
 class BackingStoreDriver:
@@ -71,7 +71,6 @@ class BackingStoreDriver:
         boot_id: this process's id.
         emit: called with each result, as an event for the core.
         clock_ms: CLOCK_BOOTTIME in ms.
-        has_lease: False if the feature level is too low for an ownership lease.
     """
 
     def __init__(
@@ -85,8 +84,6 @@ class BackingStoreDriver:
         clock_ms: Callable[[], int],
         is_connected: Callable[[str], object] = lambda node: True,
         lease_ms: int = internal_limits.CACHE_LEASE_MS_DEFAULT,
-        *,
-        has_lease: bool = True,
     ) -> None:
         self.problem = ""
         """The error of the last attempt to acquire this node's hash slots, or "" after a
@@ -99,7 +96,7 @@ class BackingStoreDriver:
         for slot in range(SLOTS):
             self._slots.setdefault(ring.owner(slot), []).append(slot)
         self._node_id = node_id
-        self._owner = str(SlotOwner(node_id, boot_id)) + ("" if has_lease else WITHOUT_LEASE)
+        self._owner = str(SlotOwner(node_id, boot_id))
         self._epoch = epoch
         self._emit = emit
         self._clock_ms = clock_ms

@@ -30,7 +30,7 @@ _LOADING_CURSOR_PREFIX: Final = "\U0010ffff" * (limits.NAME_BYTES_MAX // 4 + 1)
 """A special cursor prefix for COPIES, the request that lists a peer's cached keys.
 
 With this prefix, the peer lists the keys whose value a client is loading instead. The prefix sorts
-after every key, so a peer of an older release returns an empty page.
+after every key, so it is never the cursor of a key.
 """
 
 
@@ -100,8 +100,7 @@ class Diagnostics:
                 stored = await PEEK.call(self._transport, node, key.encode())
             except DssError as error:
                 raise Unavailable(
-                    f"{node} serves this key, and could not peek at it: {error.message}. Retry, or "
-                    f"read the key without peek if {node} runs an older release"
+                    f"{node} serves this key, and could not peek at it: {error.message}. Retry"
                 ) from error
         now_ms = self._process.memory.unix_ms()
         if stored is None or 0 < stored.expires_unix_ms <= now_ms:
@@ -115,8 +114,8 @@ class Diagnostics:
     async def cached_keys(self, prefix: str, after: str) -> KeyPage:
         """Return the next sorted page of the keys that any node has cached.
 
-        The backing store may have evicted these keys already. A node is skipped if it runs an older
-        release, or if it is down and another node serves its keys.
+        The backing store may have evicted these keys already. A node is skipped if it is down and
+        another node serves its keys.
 
         Raises:
             Unavailable: a node did not respond.
@@ -124,11 +123,7 @@ class Diagnostics:
         content_types = self._local_keys(prefix, after)
         routes = self._core.agent.routes
         for node in self._process.peers:
-            if (
-                node == self._me
-                or node in self._process.older_nodes
-                or routes.node_of(node) != node
-            ):
+            if node == self._me or routes.node_of(node) != node:
                 continue
             try:
                 content_types |= await COPIES.call(self._transport, node, (prefix, after))

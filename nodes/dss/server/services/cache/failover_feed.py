@@ -5,7 +5,6 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from dss.base.errors import DssError
-from dss.base.levels import CACHE_LEASES_LEVEL
 from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.node_problems import STORE_UNREACHABLE
 from dss.server.common.periodic import aligned_delay_s
@@ -57,18 +56,12 @@ class FailoverFeed(BackgroundService):
 
     async def _record_lease(self, lock_node: str) -> None:
         cache, installation = self._cache, self._installation()
-        peer, sent_ms, leases = self._transport.peer(lock_node), cache.now_ms(), None
-        if peer is None:
+        sent_ms, lease_ms = cache.now_ms(), cache.core.agent.lease_ms
+        try:
+            response = await CACHE_LEASES.call(self._transport, lock_node, lease_ms)
+        except DssError:
             return
-        if peer.feature_level >= CACHE_LEASES_LEVEL:
-            lease_ms = cache.core.agent.lease_ms
-            try:
-                response = await CACHE_LEASES.call(self._transport, lock_node, lease_ms)
-            except DssError:
-                return
-            if response.status != 200:
-                return
-            leases = response.body.get("leases")
-        if leases is not None or not installation:
+        # A lock node of 0.4.0 omits the leases while it replays the start of its log.
+        if response.status == 200 and (leases := response.body.get("leases")) is not None:
             self._recorded_for = installation
-            cache.notify(LeasesRecorded(tuple((leases or {}).items()), sent_ms))
+            cache.notify(LeasesRecorded(tuple(leases.items()), sent_ms))

@@ -44,9 +44,6 @@ async def get_or_acquire(
     Returns:
         The result of the read, and the lease token. The token is empty if no lease was granted.
     """
-    if tag_names and not service.supports_tags_and_leases:
-        # A tagged value could not be stored, so a lease would only make other clients wait.
-        return await tags.verify(service, service.read_local(key) or await service.read(key)), ""
     clock = asyncio.get_running_loop().time
     deadline = clock() + wait_ms / 1000
     lease = 0

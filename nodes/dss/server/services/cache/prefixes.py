@@ -32,9 +32,7 @@ COPIES_CURSOR_PREFIX: Final = f"{TAG_KEY_PREFIX}\0"
 remaining pages list the keys that are still cached on nodes.
 """
 PASS_CURSOR_CHARS: Final = len(COPIES_CURSOR_PREFIX) + limits.NAME_BYTES_MAX + 1
-"""The length of the part of a cursor that names one home's pass. It exceeds every other cursor, so
-an older node refuses such a cursor instead of skipping keys.
-"""
+"""The length of the part of a cursor that names one home's pass. It exceeds every other cursor."""
 READS_MAX: Final = 32
 """How many values a deletion reads at a time to recognize task state. Each can have 1 MiB."""
 

@@ -21,7 +21,6 @@ import msgspec
 
 from dss.base import limits
 from dss.base.clock import boottime_ms
-from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
 from dss.base.limits import MIB
 from dss.base.slots import slot_of
 from dss.base.tasks import TaskSet, essential, supervised
@@ -110,11 +109,11 @@ class CacheProcess:
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "_agent", "_agreement", "_below_level_4", "_callbacks", "_clock_ms", "_configured_nodes",
-        "_events_ms", "_failure", "_in_callbacks", "_inbox", "_lease_ms", "_level", "_loop",
+        "_agent", "_agreement", "_callbacks", "_clock_ms", "_configured_nodes",
+        "_events_ms", "_failure", "_in_callbacks", "_inbox", "_lease_ms", "_loop",
         "_next_ref", "_pending", "_rejecting", "_restart_task", "_scheduled", "_stopped",
         "_store_driver", "_target_nodes", "_tasks", "_timer", "_timer_ms", "_transport",
-        "capacity_bytes", "core", "is_isolated", "memory", "near", "node_id", "older_nodes",
+        "capacity_bytes", "core", "is_isolated", "memory", "near", "node_id",
         "peers", "ring", "waits",
     )  # fmt: skip
 
@@ -133,13 +132,7 @@ class CacheProcess:
         self.capacity_bytes = config.cache_capacity_mib * limits.MIB
         self._transport = transport
         self._clock_ms = clock_ms
-        self._level = config.feature_level_max
         self._lease_ms = config.cache_lease_ms
-        self.older_nodes: dict[str, None] = {}
-        """The cache nodes that ran a release without tags and load leases (below feature level 3)
-        when their link last came up.
-        """
-        self._below_level_4: dict[str, None] = {}
         self.peers: dict[str, None] = {}
         self._target_nodes = frozenset(peer.id for peer in config.cache_peers)
         self._configured_nodes = self._target_nodes
@@ -151,10 +144,7 @@ class CacheProcess:
         self._make_core(boot_id)
         self.near = NearStreams(
             self.core.near,
-            lambda: (
-                self.supports_tags_and_leases
-                and not (self._failure or self._stopped or self._restart_task)
-            ),
+            lambda: not (self._failure or self._stopped or self._restart_task),
             self._schedule,
             clock_ms,
         )
@@ -198,7 +188,7 @@ class CacheProcess:
             capacity_bytes=self.capacity_bytes,
             started_ms=self._clock_ms(),
             peers=[node_id for node_id in self.peers if node_id != self.node_id],
-            takeover_enabled=self._level >= CACHE_HAND_OVER_LEVEL,
+            takeover_enabled=True,
         )
         self._agent = self.core.agent
         self._store_driver = BackingStoreDriver(
@@ -211,7 +201,6 @@ class CacheProcess:
             self._clock_ms,
             self._transport.peer,
             self._lease_ms,
-            has_lease=self.core.ownership is not None,
         )
 
     # --- lifecycle --------------------------------------------------------------------------
@@ -228,8 +217,7 @@ class CacheProcess:
             if node_id != self.node_id and self._transport.peer(node_id) is not None:
                 self._on_link(node_id, True, "")
         self._tasks.spawn(self._start_when_agreed(), "cache-start")
-        if self._level >= CACHE_HAND_OVER_LEVEL:
-            self._tasks.spawn(self._refresh_slots(), "cache-refresh-slots")
+        self._tasks.spawn(self._refresh_slots(), "cache-refresh-slots")
 
     @supervised
     async def _refresh_slots(self) -> None:
@@ -335,7 +323,7 @@ class CacheProcess:
         """
         reason = self.core.directory.withdrawal_reason
         owner = await self._store_driver.owner()
-        if owner == self.node_id or self._level < CACHE_HAND_OVER_LEVEL:
+        if owner == self.node_id:
             log.error("this home withdraws: %s; restart this node if it is the right one", reason)
             return
         log.warning(
@@ -436,21 +424,6 @@ class CacheProcess:
             self._loop.call_soon(on_result, result)
         self._callbacks.clear()
 
-    @property
-    def supports_tags_and_leases(self) -> bool:
-        """True if all known cache nodes support tags, load leases and TTL updates (TOUCH).
-
-        These were added in feature level 3.
-        """
-        return self._level >= CACHE_HAND_OVER_LEVEL and not self.older_nodes
-
-    @property
-    def supports_request_ids(self) -> bool:
-        """True if no cache node is below feature level 4. An older one would expose write logs."""
-        return self._level >= CACHE_WATCH_LEVEL and self._below_level_4.keys().isdisjoint(
-            self.peers
-        )
-
     # --- events in --------------------------------------------------------------------------
 
     def _new_request(self) -> tuple[int, asyncio.Future[CacheResult]]:
@@ -549,20 +522,7 @@ class CacheProcess:
         if peer is None:
             self._enqueue(LinkDown(node_id))
             return
-        if peer.feature_level < CACHE_HAND_OVER_LEVEL:
-            self.older_nodes[node_id] = None
-        else:
-            self.older_nodes.pop(node_id, None)
-        if peer.feature_level < CACHE_WATCH_LEVEL:
-            self._below_level_4[node_id] = None
-        else:
-            self._below_level_4.pop(node_id, None)
-        level = min(peer.feature_level, self._level)
-        self._enqueue(
-            LinkUp(
-                node_id, peer.boot_id, level >= CACHE_HAND_OVER_LEVEL, level >= CACHE_WATCH_LEVEL
-            )
-        )
+        self._enqueue(LinkUp(node_id, peer.boot_id))
 
     # --- the cycle --------------------------------------------------------------------------
 

@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Final
 
 from dss.base.errors import Conflict, DssError, Unavailable
-from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService, supervised
 from dss.server.backing_store.challenge import check_stopped
 from dss.server.backing_store.tenancy import EMPTY, OLDER, UNMARKED
@@ -32,16 +31,11 @@ ADOPTION_TIMEOUT_S: Final = 10.0
 """A pair may first have to choose a primary."""
 
 
-def _is_of_earlier_release(peer: Peer) -> bool:
-    """Return False also for a node that only has a lower FEATURE_LEVEL_MAX."""
-    return peer.feature_level < INSTALLATION_LEVEL and not peer.lineage.starts
-
-
 class StoreOwner(BackgroundService):
     """Follows the lock nodes' installation id, and empties the cache if the store becomes foreign.
 
     Args:
-        was_upgraded: True if the last process on this data directory was of an earlier release.
+        was_upgraded: True if the last process on this data directory marked no backing store.
     """
 
     def __init__(
@@ -88,12 +82,6 @@ class StoreOwner(BackgroundService):
 
     async def _is_abandoned(self, mark: str) -> bool:
         """Return False if the store has another mark. Raise Conflict if its owner may run."""
-        nodes = self._nodes()
-        for node in nodes.cache_peers:
-            peer = self._transport.peer(node.id)
-            # A node of an earlier release would claim the store as soon as it is challenged.
-            if peer is not None and peer.feature_level < nodes.feature_level_max:
-                raise Conflict("not_adopted", f"first upgrade or stop {node.id}")
         return await check_stopped(self._cache.memory.mark_holders(), mark)
 
     async def _wait_for_store(self) -> None:
@@ -117,7 +105,7 @@ class StoreOwner(BackgroundService):
     def _on_link(self, *_: object) -> None:
         peers = [peer for node in self._nodes().peers if (peer := self._transport.peer(node.id))]
         hints = {self._installation.id, *(peer.lineage.installation for peer in peers)}
-        if self._was_upgraded or any(map(_is_of_earlier_release, peers)):
+        if self._was_upgraded:
             hints.add(UNMARKED)
         self._tenancy.hints = hints
         self._eager_until_s = time.monotonic() + BOOTSTRAP_S
@@ -156,8 +144,6 @@ class StoreOwner(BackgroundService):
             reports |= {peers[node]: one for node, one in responses.items()}
         self._reports = reports
         votes, known = list(self._reports.values()), self._installation.id
-        if not votes and any(map(_is_of_earlier_release, peers.values())):
-            votes = [InstallationId()]  # An earlier release lacks the RPC.
         if votes:
             own = max(votes, key=lambda one: (bool(one.id), votes.count(one), one.id == known))
             self._tenancy.set_own(own)

@@ -27,7 +27,7 @@ from typing import Final
 import msgspec
 
 from dss.base import limits
-from dss.base.errors import Conflict, Invalid
+from dss.base.errors import Invalid
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import ANY_VERSION, DELETE, PUT, TAG_KEY_PREFIX, TAGS
 from dss.server.services.cache.errors import UnreachedTag, to_error
@@ -244,13 +244,11 @@ async def current_generations(
     invalidated during the load, the loaded value then counts as invalidated too.
 
     Raises:
-        Conflict: `feature_level`; a cache node of an older release would ignore the tags.
         DssError: a tag could not be read or created.
     """
     distinct = list(dict.fromkeys(tags))
     if not distinct:
         return {}
-    _require_tag_support(service)
     generations = await asyncio.gather(*(_generation(service, tag, states) for tag in distinct))
     return dict(zip(distinct, generations, strict=True))
 
@@ -278,10 +276,8 @@ async def invalidate(service: CacheService, tags: Iterable[str]) -> None:
     """Invalidate every value that has any of these tags.
 
     Raises:
-        Conflict: `feature_level`; a cache node of an older release would ignore the tags.
         DssError: a tag could not be written. The other tags may have been invalidated.
     """
-    _require_tag_support(service)
     ttl_ms = limits.CACHE_TAG_MS
     writes = [
         service.write(TAG_KEY_PREFIX + tag, PUT, ttl_ms=ttl_ms) for tag in dict.fromkeys(tags)
@@ -290,12 +286,3 @@ async def invalidate(service: CacheService, tags: Iterable[str]) -> None:
         result = await write
         if result.status >= 400:
             raise to_error(result)
-
-
-def _require_tag_support(service: CacheService) -> None:
-    if not service.supports_tags_and_leases:
-        raise Conflict(
-            "feature_level",
-            "a cache node of an older release does not know tags: nothing was done; upgrade all "
-            "nodes first",
-        )

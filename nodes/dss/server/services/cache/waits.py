@@ -32,7 +32,7 @@ other requests would otherwise queue for seconds behind their reads.
 POLL_STEP_S: Final = 0.02
 POLL_MAX_S: Final = 0.5
 """A watch that ends early is repeated after a growing delay, up to this long. That happens while
-the key's home is unavailable, or if the home runs an older release.
+the key's home is unavailable.
 """
 
 Check = Callable[[str, int], Awaitable[bool]]

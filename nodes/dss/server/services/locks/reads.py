@@ -9,9 +9,8 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final
 
-from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, NoQuorum, Unavailable
+from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable
 from dss.base.ids import LOCK_GROUP
-from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.base.session_ids import short_id
 from dss.base.tasks import TaskSet
 from dss.server.core.locks.commands import (
@@ -111,37 +110,15 @@ class LockReads:
         leader = self._consensus.leader_of(LOCK_GROUP)
         if leader is None:
             raise self._no_quorum()
-        results = await self._forward(leader, reads, left_s)
-        if results is not None:
-            return results
-        # An older leader fails the whole batch, so forward the reads that it supports again.
-        supported = [read for read in reads if not _needs_newer_leader(read)]
-        results = await self._forward(leader, supported, left_s) if supported else []
-        if results is None:
-            raise _older_leader(leader)
-        refusal, served = _older_leader(leader), iter(results)
-        return [
-            (refusal.status, refusal.body()) if _needs_newer_leader(read) else next(served)
-            for read in reads
-        ]
-
-    async def _forward(
-        self, leader: str, reads: Sequence[Read], left_s: float
-    ) -> list[Result] | None:
-        """Execute reads on the leader. Return None if its release does not support one of them."""
         body = join_items(len(reads), [CLIENT_CODEC.encode_item(0, read) for read in reads])
         timeout_ms = max(1, int(left_s * 1_000))
         try:
-            results = await READ.call(self._transport, leader, body, timeout_ms)
+            return await READ.call(self._transport, leader, body, timeout_ms)
         except DssError as error:
             # A RemoteError with this code means that the other node is no longer the leader.
             if error.code == NoQuorum.code:
                 raise self._no_quorum() from error
-            if error.code == Invalid.code:  # This node has accepted the same fields.
-                return None
             raise
-        # The leader skips an op that it does not know.
-        return results if len(results) == len(reads) else None
 
     async def _execute(self, reads: Sequence[Read]) -> list[Result]:
         machine: LockMachine = self._consensus.machine(LOCK_GROUP)
@@ -174,7 +151,7 @@ class LockReads:
             while True:
                 page = next(steps)
                 if page is not None:
-                    if page["next"] is not None and machine.level >= CHECKED_CURSORS_LEVEL:
+                    if page["next"] is not None:
                         page["next"] = encode_cursor(page["next"])
                     return page
                 if clock() >= slice_end:
@@ -201,21 +178,6 @@ class LockReads:
             "nothing was done",
             retry_after_ms=self._timeout_ms,
         )
-
-
-def _needs_newer_leader(read: Read) -> bool:
-    """Return True if the releases up to feature level 3 do not support `read`."""
-    if getattr(read, "within", EVERY_NAME) is not EVERY_NAME:
-        return True
-    return isinstance(read, ListWaits) or (isinstance(read, ListLocks) and read.waiting)
-
-
-def _older_leader(leader: str) -> Conflict:
-    return Conflict(
-        "feature_level",
-        f"{leader} leads the locks, and its release does not support this query: "
-        "retry when all lock nodes are upgraded",
-    )
 
 
 def _execute_read(machine: LockMachine, read: Read, log_ms: int) -> Result:
@@ -245,7 +207,7 @@ def _resolve_cursor(machine: LockMachine, cursor: str, within: tuple[str, ...] =
     Raises:
         Invalid: `cursor` did not come from an earlier page, and is not an existing lock's name.
     """
-    if not cursor or machine.level < CHECKED_CURSORS_LEVEL:
+    if not cursor:
         return cursor
     name = decode_cursor(cursor)
     # The error must not reveal whether a lock outside the caller's scope exists.

@@ -14,7 +14,6 @@ import msgspec
 
 from dss.base.errors import DssError, Invalid
 from dss.base.ids import LOCK_GROUP
-from dss.base.levels import HOLDERS_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.tasks import TaskSet
 from dss.server.core.locks.commands import (
@@ -152,13 +151,10 @@ class LockService:
         }
 
     def new_session(self, command: SessionCreate, process: str = "") -> SessionCreate:
-        """Return `command` with a session id, and with `process` if the feature level allows it.
+        """Return `command` with a session id, and with `process` unless it names one.
 
         The id is generated before the command is proposed, so that all replicas apply the same id.
         """
-        machine = lock_machine(self._consensus)
-        if machine is None or machine.level < HOLDERS_LEVEL:
-            process = ""
         session = command.session or secrets.token_hex(16)
         return SessionCreate(command.ttl_ms, command.name, session, command.process or process)
 
@@ -278,7 +274,7 @@ def _keyed(command: Write | Break, key: str) -> Keyed:
     """Wrap `command` with its idempotency key and a digest of the request.
 
     For a request that creates a session, the digest omits the session id and the process. The node
-    generates a new id on every retry, and an older node does not record the process.
+    generates a new id on every retry, and the process only describes the caller.
     """
     item = request = KEYED_CODEC.encode_item(0, command)
     if isinstance(command, SessionCreate):

@@ -29,8 +29,7 @@ WATCH: Final = Method[int, bytes]("meta.watch", WATCH_MS + 5_000)
 """The long poll for metadata newer than a version. It returns the encoded `State`, or no bytes."""
 PROPOSE: Final = Method[bytes, Response]("meta.propose")
 REGISTER: Final = Method[bytes, Response]("meta.register")
-"""The RPC by which a node registers with the lock nodes. Its body is the node's `Address`. Releases
-that predate feature level 3 send an empty body.
+"""The RPC by which a node registers with the lock nodes. Its body is the node's `Address`.
 """
 STORE_ROLES: Final = Method[bytes, Response]("meta.store_roles", 4_000)
 """The RPC by which a cache node swaps the `StoreRoles` in its body. With an empty body, it reads
@@ -38,7 +37,7 @@ the lock node's own copy, which may be outdated.
 """
 CACHE_LEASES: Final = Method[int, Response]("meta.cache_leases", 2_000)
 """The RPC that records the calling cache node's lease length. The response's `leases` has those of
-all cache nodes, and is missing below feature level 6.
+all cache nodes.
 """
 INSTALLATION: Final = Method[bytes, InstallationId]("meta.id", 1_000)
 """The RPC that returns the installation id, which is empty if none has been chosen yet. A lock node

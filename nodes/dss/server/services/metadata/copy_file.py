@@ -1,4 +1,4 @@
-"""`metadata.json`: a queue node's copy of the cluster metadata. Earlier releases ignore it."""
+"""`metadata.json`: a queue node's copy of the cluster metadata."""
 
 from pathlib import Path
 from typing import Final

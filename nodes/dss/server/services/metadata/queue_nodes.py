@@ -26,9 +26,8 @@ from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.ring.placement import rebalance
 from dss.server.engine.ports import Consensus
 from dss.server.services.metadata.calls import LED, assigned_nodes
-from dss.server.transport.ports import Peer, Transport
+from dss.server.transport.ports import Transport
 
-LEVEL: Final = MoveTable.since_level
 CATCH_UP_S: Final = 2.0
 """How long to wait for this node's metadata replica to catch up with the leader."""
 
@@ -104,8 +103,7 @@ class QueueNodes:
         Raises:
             Invalid: the node is not a queue node.
             Unavailable: the node is not connected.
-            Conflict: the node has lost its disk (`lost_disk`), or a node's release is too old
-                (`feature_level`).
+            Conflict: the node has lost its disk (`lost_disk`).
         """
         machine = await self._machine()
         member = machine.members.get(node_id)
@@ -118,7 +116,6 @@ class QueueNodes:
                 "RAFT_PEERS and QUEUE_NODES as the other nodes, plus itself in QUEUE_NODES",
                 retry_after_ms=1_000,
             )
-        _check_release(peer)
         if peer.incarnation != member.incarnation:
             if any(node_id in partition.nodes for partition in machine.table):
                 raise Conflict(
@@ -134,8 +131,7 @@ class QueueNodes:
 
         Raises:
             NotFound: there is no such queue node.
-            Conflict: too few nodes would remain (`too_few`), or a node's release is too old
-                (`feature_level`).
+            Conflict: too few nodes would remain (`too_few`).
         """
         machine = await self._machine()
         self._member(machine, node_id)
@@ -158,8 +154,7 @@ class QueueNodes:
         Raises:
             NotFound: there is no such queue node.
             Unavailable: the node is not connected.
-            Conflict: the node still has its registered disk (`same_disk`), or a node's release is
-                too old (`feature_level`).
+            Conflict: the node still has its registered disk (`same_disk`).
         """
         machine = await self._machine()
         member = self._member(machine, node_id)
@@ -174,7 +169,6 @@ class QueueNodes:
             raise Conflict(
                 "same_disk", f"{node_id} still has its registered disk: there is nothing to replace"
             )
-        _check_release(peer)
         await self._replace(machine, member, peer.incarnation)
         copies = [Copy(p, node_id) for p, row in enumerate(machine.table) if node_id in row.nodes]
         return Plan(len(machine.table), _copies(machine.table), copies)
@@ -235,50 +229,20 @@ class QueueNodes:
         """Before the cluster's first partition reassignment, raise an error if it would be unsafe.
 
         After that reassignment, nodes only join existing Raft groups and never bootstrap one. Every
-        partition must therefore have a leader already. Every queue node that has partitions must
-        also run a release that can join an existing group.
+        partition must therefore have a leader already.
         """
         if machine.bootstrapped:
             return
-        levels: dict[int, int] = {}
+        led: set[int] = set()
         for node in sorted(assigned_nodes(machine.table)):
             with suppress(DssError):
-                levels |= await LED.call(self._transport, node, b"")
-        without = [str(p) for p in range(len(machine.table)) if p not in levels]
+                led.update(await LED.call(self._transport, node, b""))
+        without = [str(p) for p in range(len(machine.table)) if p not in led]
         if without:
             raise Unavailable(
                 f"partition {', '.join(without)} has no leader: bring the queue nodes back first",
                 retry_after_ms=1_000,
             )
-        # A group's level also stays low while a member with a lost disk is absent, so check the
-        # nodes themselves.
-        if min(levels.values()) < LEVEL:
-            peers = {
-                node: self._transport.peer(node) for node in sorted(assigned_nodes(machine.table))
-            }
-            old = [
-                node for node, peer in peers.items() if peer is None or peer.feature_level < LEVEL
-            ]
-            if old:
-                raise Conflict(
-                    "feature_level",
-                    f"{', '.join(old)} must be connected and support feature level {LEVEL}: "
-                    "upgrade all queue nodes first",
-                )
-
-
-def _check_release(peer: Peer) -> None:
-    """Refuse a node whose release is too old to receive partitions.
-
-    Such a node would bootstrap new Raft groups for its assigned partitions instead of joining the
-    existing ones.
-    """
-    if peer.feature_level < LEVEL:
-        raise Conflict(
-            "feature_level",
-            f"{peer.node_id} supports feature level {peer.feature_level}, but needs level "
-            f"{LEVEL} to receive partitions: upgrade it first",
-        )
 
 
 def _copies(table: Sequence[Partition]) -> int:

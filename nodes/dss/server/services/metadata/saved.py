@@ -2,7 +2,7 @@
 
 With its saved copy, the node is like one that was cut off from the lock nodes and kept running. Its
 view is not current, so it bootstraps, moves and deletes no replica, and reports no queue as
-missing. Only the installation id ties the copy to a cluster, so this needs feature level 6.
+missing. Only the installation id ties the copy to a cluster.
 
 A copy may list a queue that has been deleted since. A partition that has dropped the queue refuses
 to create it again (`Configure.drops`). In case it has missed the deletion too, a node without lock
@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final
 
 from dss.base.errors import ConfigProblem
-from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.metadata.commands import Sync
@@ -128,13 +127,7 @@ class SavedMetadata(BackgroundService):
         view = self._view
         if not view.unconfirmed:
             return
-        missing = [
-            node
-            for node in set(view.queue_nodes) - self._compared
-            # Below this feature level, a node has no copy to compare.
-            if (peer := self._transport.peer(node)) is None
-            or peer.feature_level >= INSTALLATION_LEVEL
-        ]
+        missing = set(view.queue_nodes) - self._compared
         replicas = min((len(row.replicas) for row in view.table), default=0)
         if view.is_current or 2 * len(missing) < replicas:
             view.unconfirmed = ""

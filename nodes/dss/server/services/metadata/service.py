@@ -17,6 +17,7 @@ import msgspec
 
 from dss.base.errors import Invalid, NoQuorum, Unavailable
 from dss.base.ids import META_GROUP
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.base.tasks import TaskSet, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.config.nodes import NodeConfig
@@ -256,8 +257,8 @@ class MetadataService:
 
     def _on_store_roles(self, peer: Peer, body: bytes, reply: Reply) -> None:
         machine, sink = self._machine(), _ReplySink(reply, "")
-        if machine is None or machine.level < SwapStoreRoles.since_level:
-            raise Unavailable("the metadata group has not reached feature level 5")
+        if machine is None:
+            raise Unavailable("the metadata group is not bootstrapped yet")
         if body:
             command = SwapStoreRoles(msgspec.msgpack.decode(body, type=StoreRoles))
             item = self._codec.encode_item(1, command)
@@ -270,9 +271,7 @@ class MetadataService:
         if machine is None:
             raise Unavailable("the metadata group is not bootstrapped yet")
         arguments = {"node_id": peer.node_id, "lease_ms": CACHE_LEASES.request.decode(body)}
-        is_supported = machine.level >= RecordCacheLease.since_level
-        # The Sync keeps a node without a leader from reporting its outdated level.
-        command = msgspec.convert(arguments, RecordCacheLease) if is_supported else Sync()
+        command = msgspec.convert(arguments, RecordCacheLease)
         item = self._codec.encode_item(1, command)
         self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
 
@@ -282,12 +281,10 @@ class MetadataService:
             raise Invalid(f"{peer.node_id} is in none of the peer lists of {self._config.node_id}")
         arguments = {"node_id": peer.node_id, "role": role, "incarnation": peer.incarnation}
         command = msgspec.convert(arguments, RegisterNode)
-        address = _decode_address(body) if body else None
+        address = _decode_address(body)
         self._tasks.spawn(self._register(command, address, _ReplySink(reply, peer.incarnation)))
 
-    async def _register(
-        self, command: RegisterNode, address: Address | None, sink: _ReplySink
-    ) -> None:
+    async def _register(self, command: RegisterNode, address: Address, sink: _ReplySink) -> None:
         """Propose a registration once there is a leader, if the node still has that disk.
 
         A proposal that waited for the leader could register a disk that has been replaced
@@ -306,8 +303,7 @@ class MetadataService:
         else:
             item = self._codec.encode_item(1, command)
             self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
-            if address is not None:
-                self._announce(AnnounceAddress(command.node_id, address))
+            self._announce(AnnounceAddress(command.node_id, address))
 
     def _reaches_leader(self) -> bool:
         leader = self._consensus.leader_of(META_GROUP)
@@ -341,7 +337,7 @@ class MetadataService:
             return
         # The initial table needs all registrations.
         waits = self._config.queue_nodes and not machine.table
-        if waits or machine.level < ForgetNode.since_level:
+        if waits:
             return
         needed, links = self._needed(machine), self._transport.links()
         for member in list(machine.members.values()):
@@ -357,13 +353,9 @@ class MetadataService:
                     )
 
     def _announce(self, command: AnnounceAddress) -> None:
-        """Propose storing a node's address in the cluster metadata, unless it is already there.
-
-        Do nothing while some lock nodes run a release that cannot store addresses (the feature
-        level is too low). The address is announced again after the upgrade.
-        """
+        """Propose storing a node's address in the cluster metadata, unless it is already there."""
         machine = self._machine()
-        if machine is not None and machine.level >= AnnounceAddress.since_level:
+        if machine is not None:
             member = machine.members.get(command.node_id)
             if member is None or member.address != command.address:
                 self._announcing = asyncio.ensure_future(self._consensus.call(META_GROUP, command))
@@ -384,8 +376,10 @@ class MetadataService:
 
     def _awaits_installation(self, machine: MetaMachine) -> bool:
         """Return True if an installation id is due. The leader then proposes one."""
-        if machine.installation is not None or machine.level < SetInstallation.since_level:
+        if machine.installation is not None:
             return False
+        if machine.level < SERVED_LEVEL_MIN:
+            return True  # Part of an old log could make a restore that has finished look new.
         if self._consensus.is_leader(META_GROUP) and not self._tasks.is_running("installation"):
             chosen = InstallationId(secrets.token_hex(8), self._is_new_restore(machine))
             self._tasks.spawn(self._propose_installation(chosen), "installation")

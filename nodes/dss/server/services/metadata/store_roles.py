@@ -13,7 +13,7 @@ from dss.server.core.metadata.commands import StoreRoles
 from dss.server.services.metadata.calls import STORE_ROLES
 from dss.server.transport.ports import Transport
 
-_NO_QUORUM: Final = "a quorum of lock nodes at feature level 5 must be reachable"
+_NO_QUORUM: Final = "a quorum of lock nodes must be reachable"
 
 
 class StoreRolesClient:

@@ -19,7 +19,6 @@ from dss.base.tasks import TaskSet, supervised
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.metadata.commands import (
     Address,
-    AnnounceAddress,
     ChangeQueue,
     DeleteQueue,
     ExpireQueue,
@@ -286,15 +285,12 @@ class MetadataView:
     async def _wait_until_address_missing(self, address: Address) -> None:
         """Wait until this node needs to register again because the metadata lacks its address.
 
-        The address can be missing for two reasons. The node may have registered before the cluster
-        was upgraded to a feature level that stores addresses. Or the node was unreachable for so
-        long that it was removed from the metadata.
+        That happens if the node was unreachable for so long that it was removed from the metadata.
         """
         while True:
             await asyncio.sleep(ADDRESS_CHECK_INTERVAL_S)
             addresses = [m.address for m in self.state.members if m.node_id == self._config.node_id]
-            can_announce = self.state.level >= AnnounceAddress.since_level
-            if self.is_current and can_announce and addresses != [address]:
+            if self.is_current and addresses != [address]:
                 return
 
     async def _wait_until_replaced(self) -> None:

@@ -6,9 +6,9 @@ A node divides its memory limit as follows:
     the queues            what each takes while it is empty (`Queue.overhead`)
     the Raft logs         1/8, at most LOG_BUDGET_BYTES_MAX (engine/log_budget.py)
     requests in flight    1/8
-    buffered payloads     half as much as the logs, from feature level 4 (engine/payloads.py)
+    buffered payloads     half as much as the logs (engine/payloads.py)
     capacity              the rest: the indexes of all partitions, plus a snapshot of the largest
-                          (engine/snapshotter.py). Below feature level 4, it also holds payloads.
+                          (engine/snapshotter.py).
 
 Memory usage is estimated from the partitions' contents, because the process's resident size (RSS)
 does not fall reliably when messages are deleted. The RSS corrects that estimate in two ways:
@@ -99,7 +99,7 @@ _decode = msgspec.msgpack.Decoder(Report).decode
 class Capacity:
     """Measures this node's capacity for messages, and exchanges usage reports with its peers.
 
-    A peer that runs an older release sends no reports, and is assumed to have capacity.
+    A peer that has sent no report yet is assumed to have capacity.
     """
 
     def __init__(
@@ -177,15 +177,13 @@ class Capacity:
     def _measure(self) -> Report:
         census = self._census
         census.update()
-        # A new payload is written to the log, and then to a file or a snapshot. Reserve the latter.
-        copies = 2 if census.without_files else 1
         overhead = census.overhead_bytes // MIB * MIB
         machines = list(census.filled)
         copy_bytes = [machine.copy_bytes for machine in machines]
         self.largest_copy = self.resources.snapshot_bytes = max(copy_bytes, default=0)
         reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // DISK_RESERVE_DIVISOR)
         stored = sum(machine.payload_bytes for machine in machines)
-        disk_free = (self.resources.disk_free - reserve - sum(copy_bytes)) // copies
+        disk_free = self.resources.disk_free - reserve - sum(copy_bytes)
         disk = Usage(stored, max(0, stored + disk_free))
         return Report(
             self._me,

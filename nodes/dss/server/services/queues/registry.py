@@ -17,21 +17,17 @@ import msgspec
 
 from dss.base.error_text import managed_settings
 from dss.base.errors import Conflict, Invalid, RemoteError, Unavailable
-from dss.base.levels import ENFORCED_LEVEL, KEY_CONTROL_LEVEL
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import (
     ChangeQueue,
     DeleteQueue,
     ExpireQueue,
-    PutQueue,
     QueueEntry,
     definition_problem,
     merge_settings,
 )
 from dss.server.core.queues.commands import Drop, QueueSettings
-from dss.server.engine.levels import is_too_new
 from dss.server.services.metadata.view import CATCH_UP_S, MetadataView
-from dss.server.services.queues.levels import LAYOUT_LEVEL, Levels, level_error
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.services.queues.replicas.reconcile import submit_configure
 from dss.server.services.queues.restructure import Restructuring
@@ -60,7 +56,6 @@ class Registry:
         transport: Transport,
         view: MetadataView,
         partitions: Partitions,
-        levels: Levels,
         node_id: str,
         check_new_queue: Callable[[], None],
         check_fairness: Callable[[QueueEntry, bool], Awaitable[None]],
@@ -70,7 +65,6 @@ class Registry:
         self._check_fairness = check_fairness
         self._check_new_queue = check_new_queue
         self._transport = transport
-        self._levels = levels
         self._view = view
         self._partitions = partitions
         self._me = node_id
@@ -92,36 +86,18 @@ class Registry:
         """
         preserved = [field for field in PRESERVED_SETTINGS if field not in named]
         replaced = [field for field in QueueSettings.__struct_fields__ if field not in preserved]
-        try:
-            return await self._set(ChangeQueue(name, settings, tuple(replaced)))
-        except RemoteError as error:
-            if not is_too_new(error.status, error.body()):
-                raise
-        return await self._set(PutQueue(name, settings))
+        return await self.change(name, settings, tuple(replaced))
 
     async def change(
         self, name: str, settings: QueueSettings, named: tuple[str, ...]
     ) -> tuple[QueueEntry, bool]:
         """Update only the `named` settings, creating the queue if needed.
 
-        Return (the queue's definition, created). Until all lock nodes support feature level 3, the
-        update is a non-atomic read-modify-write, which can overwrite a concurrent change to other
-        settings.
+        Return (the queue's definition, created).
         """
-        try:
-            return await self._set(ChangeQueue(name, settings, named))
-        except RemoteError as error:
-            if not is_too_new(error.status, error.body()):
-                raise
-        if not await self._view.refresh():
-            raise Unavailable("no lock node with a quorum responded", retry_after_ms=1_000)
-        found = self._view.queues.get(name)
-        command = PutQueue(name, merge_settings(found.settings if found else None, settings, named))
-        return await self._set(command)
-
-    async def _set(self, command: PutQueue | ChangeQueue) -> tuple[QueueEntry, bool]:
         if self._partitions.awaits_level():  # A message could get an id of an earlier cluster.
             raise Unavailable("the new cluster is starting: retry", retry_after_ms=200)
+        command = ChangeQueue(name, settings, named)
         count = self._partitions.count
         if (command.settings.partitions or 0) > count:
             raise Invalid(
@@ -129,7 +105,6 @@ class Registry:
                 field="partitions",
                 limit=count,
             )
-        self._levels.check(msgspec.structs.replace(command.settings, partitions=None))
         target = command.settings.dead_letter_queue
         if target is not None:
             await self._check_dead_letter_queue(command.name, target)
@@ -142,18 +117,16 @@ class Registry:
         code = body["code"] if status == Conflict.status else ""
         if code == "fair_fixed":
             entry = await self.get_fresh(command.name)
-            await self._check_fairness_change(entry, command.settings.fair)
-            if isinstance(command, ChangeQueue):
-                command = msgspec.structs.replace(command, may_change_fair=True)
+            await self._check_fairness(entry, command.settings.fair)
+            command = msgspec.structs.replace(command, may_change_fair=True)
             status, body = await self._view.propose(command)
-        elif code in ("ordered_fixed", "partitions_fixed") and isinstance(command, ChangeQueue):
+        elif code in ("ordered_fixed", "partitions_fixed"):
             status, body = await self._restructure(command) or (status, body)
         if status == Conflict.status and body["code"] == Invalid.code:
             raise Invalid(body["message"])
         _checked(status, body)
         entry = as_kind(QueueEntry, body["queue"])
-        if isinstance(command, ChangeQueue):
-            _report_managed(command, entry.settings)
+        _report_managed(command, entry.settings)
         await self._configure(entry)
         if not body["created"] and entry != previous:
             await self._wait_for_peers(entry.version)
@@ -169,15 +142,13 @@ class Registry:
         replaces_defaults = wanted.ordered >= old.ordered and keeps_partitions
         if not (wanted.is_enforced and ("managed" in command.named or replaces_defaults)):
             return None
-        if not await self._levels.has_reached(ENFORCED_LEVEL):
-            raise level_error("changing `ordered` or `partitions`", ENFORCED_LEVEL)
         # A refusal by the metadata would come only after the sends have been fenced.
         others = {name: each.settings for name, each in self._view.queues.items()}
         stored = msgspec.structs.replace(wanted, partitions=wanted.partitions or old.partitions)
         if problem := definition_problem(entry.name, stored, others):
             return Conflict.status, {"code": problem[0], "message": problem[1]}
         if wanted.fair != old.fair:
-            await self._check_fairness_change(entry, wanted.fair)
+            await self._check_fairness(entry, wanted.fair)
             command = msgspec.structs.replace(command, may_change_fair=True)
         try:
             async with self._restructuring.allowing(entry, wanted):
@@ -189,17 +160,6 @@ class Registry:
             # A worker that exits with this error cannot drain the queue, but the operator retries.
             advice = f"cannot change now: declare the setting in {old.managed.by} instead"
             raise Conflict(error.code, f"queue {entry.name!r} is in use, and {advice}") from error
-
-    async def _check_fairness_change(self, entry: QueueEntry, fair: bool) -> None:
-        """Refuse a change of `fair` that a partition could not follow, as below feature level 6."""
-        metadata_is_ready = self._view.state.deletions is not None
-        if not (metadata_is_ready and await self._levels.has_reached(KEY_CONTROL_LEVEL)):
-            raise Conflict(
-                "fair_fixed",
-                f"changing `fair` of queue {entry.name!r} needs feature level {KEY_CONTROL_LEVEL}: "
-                "upgrade all nodes (dss members list), or create another queue",
-            )
-        await self._check_fairness(entry, fair)
 
     def _check_no_moved_messages(self, entry: QueueEntry) -> None:
         """Refuse new limits while messages of the queue are outside its partition.
@@ -239,24 +199,13 @@ class Registry:
         ]
         await asyncio.gather(*(submit_configure(partitions, p, entry) for p in behind))
 
-    async def _propose(self, command: PutQueue | ChangeQueue) -> Result:
-        """Propose `command`. If the cluster supports it, a new queue defaults to one partition."""
-        try:
-            supported = await self._levels.supports_layouts()
-        except Unavailable:
-            if command.name not in self._view.queues:
-                raise
-            supported = False  # An existing queue needs no default.
-        if command.settings.partitions is not None:
-            if not supported:
-                raise level_error("'partitions'", LAYOUT_LEVEL)
-        elif supported and isinstance(command, ChangeQueue):
+    async def _propose(self, command: ChangeQueue) -> Result:
+        """Propose `command`. A new queue defaults to one partition."""
+        if command.settings.partitions is None:
             # The default is not named, so that it cannot conflict with an existing queue.
             settings = msgspec.structs.replace(command.settings, partitions=1)
             named = tuple(field for field in command.named if field != "partitions")
-            result = await self._view.propose(ChangeQueue(command.name, settings, named))
-            if not is_too_new(*result):
-                return result
+            command = ChangeQueue(command.name, settings, named)
         return await self._view.propose(command)
 
     async def _check_dead_letter_queue(self, name: str, target: str) -> None:

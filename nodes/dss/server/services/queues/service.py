@@ -30,7 +30,6 @@ from dss.server.services.queues.admin.restore import Restorer
 from dss.server.services.queues.admin.statistics import Statistics, Stats
 from dss.server.services.queues.capacity import Capacity
 from dss.server.services.queues.fences import SendFences
-from dss.server.services.queues.levels import Levels
 from dss.server.services.queues.payloads import PayloadLoader
 from dss.server.services.queues.polls import Polls
 from dss.server.services.queues.receive.consumers import NO_CLIENT, Client, Consumers
@@ -102,7 +101,6 @@ class QueueService:
         self.polls = Polls(transport, lambda: view.queue_nodes)
         self._scheduler = Scheduler(partitions, self.polls)
         self._letters = Letters(transport, partitions)
-        levels = Levels(transport, view, partitions, config)
         fences = SendFences()
         self._restructuring = Restructuring(
             transport,
@@ -115,7 +113,6 @@ class QueueService:
             transport,
             view,
             partitions,
-            levels,
             config.node_id,
             self.capacity.check_new_queue,
             self._check_fairness,
@@ -397,7 +394,6 @@ class QueueService:
             visibility_ms,
             wait_ms > 0,
             self._downlinks.window(client, provisional),
-            with_secret=True,
             provisional=provisional,
         )
         consumer, leased = self.consumers.of(queue, client), []
@@ -468,9 +464,9 @@ class QueueService:
             stats["demand"] = stats["leased"] + ready
         return found
 
-    async def figures(self, figure: str, names: Sequence[str]) -> dict[str, int]:
+    async def figures(self, figure: str) -> dict[str, int]:
         """Return one statistic of many queues, to sort them by. See `Statistics.figures`."""
-        return await self._statistics.figures(figure, names)
+        return await self._statistics.figures(figure)
 
     async def recent_counts(self, queue: str) -> list[QueueSample]:
         """Return the queue's counts of the last 15 minutes. See `History.collect`."""

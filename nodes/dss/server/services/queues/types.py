@@ -1,6 +1,6 @@
 """The types that the parts of the queue service and the API share, and their helpers."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 from typing import Any, Final, overload
 
@@ -121,17 +121,6 @@ class Leased(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     partition: int
     delivered: Delivered
-
-
-def expand_batches(leased: Iterable[Leased]) -> list[Leased]:
-    """Return one item per message, for a result in which an older node has combined messages."""
-    found: list[Leased] = []
-    for one in leased:
-        if one.delivered.more:
-            found += map(Leased, repeat(one.partition), one.delivered.expand())
-        else:
-            found.append(one)
-    return found
 
 
 def as_kind[Kind](kind: type[Kind], body: Any) -> Kind:

@@ -153,10 +153,8 @@ class Witness(BackgroundService):
         if not up or peer is None:
             if node_id in self.rollbacks or self.store_owners.get(node_id):
                 asyncio.get_running_loop().call_later(ABSENT_S, self._forget_if_absent, node_id)
-        elif peer.lineage.is_witness:
-            self._transport.cast(node_id, CAST, msgspec.msgpack.encode(self._whole_report()))
         else:
-            self._settle()  # This is a rolling upgrade, and the cache nodes may send no report.
+            self._transport.cast(node_id, CAST, msgspec.msgpack.encode(self._whole_report()))
 
     def _forget_if_absent(self, node_id: str) -> None:
         if self._transport.peer(node_id) is None:
@@ -203,6 +201,5 @@ class Witness(BackgroundService):
     def _send_to_all(self, report: Report) -> None:
         body = msgspec.msgpack.encode(report)
         for node_id in self._transport.links():
-            peer = self._transport.peer(node_id)
-            if peer is not None and peer.lineage.is_witness:
+            if self._transport.peer(node_id) is not None:
                 self._transport.cast(node_id, CAST, body)

@@ -6,7 +6,6 @@ import pytest
 from aiohttp import ClientSession
 
 from dss.base.ids import partition_group
-from dss.base.levels import UNIQUE_IDS_LEVEL
 from dss.server.api.cluster.backup import routes
 from dss.server.api.http_server.app import build_app, serve
 from dss.server.config.nodes import NodeConfig
@@ -29,7 +28,6 @@ async def spilled_partition(world):
     hosts = [member.host for member in world.members.values()]
     machines = [QueueMachine(0) for _ in hosts]
     for host, machine in zip(hosts, machines, strict=True):
-        host.engine.feature_level = UNIQUE_IDS_LEVEL - 1  # The messages are numbered from 1.
         host.engine.payloads.budget_bytes = 0
         host.engine.payloads.file_bytes = 5_000
         host.engine.payloads.reader.chunk_bytes = 2_000

@@ -250,12 +250,9 @@ def test_openapi__describes_every_route_with_resolvable_references() -> None:
     run_with_node(scenario)
 
 
-def test_openapi_with_operation_ids_from_paths__has_the_ids_of_earlier_releases() -> None:
+def test_openapi_with_operation_ids_from_paths__is_refused() -> None:
     async def scenario(http: ClientSession, base: str) -> None:
-        _, api = await fetch(http, "GET", base + "/openapi.json?operation_ids=paths")
-        acquire = api["paths"]["/v1/locks/{name}/acquire"]["post"]
-        assert acquire["operationId"] == "post_v1_locks_name_acquire"
-        status, problem = await fetch(http, "GET", base + "/openapi.json?operation_ids=path")
+        status, problem = await fetch(http, "GET", base + "/openapi.json?operation_ids=paths")
         assert (status, problem["field"]) == (422, "operation_ids")
 
     run_with_node(scenario)

@@ -1,13 +1,11 @@
 """Identifying a lock's holder over HTTP, and force-releasing the lock from that holder only."""
 
 from dss.base.client_identity import PROCESS_HEADER
-from dss.base.levels import HOLDERS_LEVEL
 from helpers.in_process.lock_server import get, keyed, post, scenario, session_of
 
 
 @scenario
 async def test_break__ends_only_the_named_hold_and_its_keepalive_says_so(consensus, http, app):
-    consensus.lock_machine.set_level(0, 0, HOLDERS_LEVEL)
     stuck, healthy = await session_of(http, "stuck"), await session_of(http, "healthy")
     await post(http, "/v1/locks/a/acquire", {"session": stuck})
     body = {"tokens": [1], "reason": "hangs"}
@@ -25,14 +23,12 @@ async def test_break__ends_only_the_named_hold_and_its_keepalive_says_so(consens
 
 
 @scenario
-async def test_process_header__is_bounded_and_recorded_from_its_feature_level(consensus, http, app):
+async def test_process_header__is_bounded_and_recorded(consensus, http, app):
     async def process_of_new_holder(name, header):
         async with http.post("/v1/sessions", headers={PROCESS_HEADER: header}) as response:
             session = (await response.json())["session"]
         await post(http, f"/v1/locks/{name}/acquire", {"session": session})
         return (await get(http, f"/v1/locks?prefix={name}"))[1]["items"][0]["process"]
 
-    assert await process_of_new_holder("a", "web:1") is None
-    consensus.lock_machine.set_level(0, 0, HOLDERS_LEVEL)
     assert await process_of_new_holder("b", "w%C3%BC:2") == "wü:2"
     assert await process_of_new_holder("c", "%FF" * 500) == "\ufffd" * 128

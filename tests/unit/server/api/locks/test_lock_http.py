@@ -434,7 +434,6 @@ async def test_keyed_wait_is_abandoned__is_not_recorded_as_a_server_error(consen
         async with http.get("/metrics") as response:
             return set(re.findall(r'acquire",status="([45]..)"', await response.text()))
 
-    consensus.lock_machine.level = 2
     one, two = await session_of(http), await session_of(http)
     await post(http, "/v1/locks/a/acquire", {"session": one})
     async with aiohttp.ClientSession(http._base_url) as other:

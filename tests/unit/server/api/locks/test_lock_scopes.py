@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 import aiohttp
 import pytest
 
-from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.client import Forbidden, connect
 from dss.server.api.common.auth import Guard
 from dss.server.api.locks.stream import OPERATIONS
@@ -42,7 +41,6 @@ async def open_stream(http):
 
 def test_listing__pages_through_exactly_the_allowed_locks():
     async def scenario(guard, machine, http):
-        machine.level = CHECKED_CURSORS_LEVEL
         session = await session_of(http)
         for name in ("a-1", "a-2", "a-3", "b-1", "b-2", "c-1", "d-1"):
             await post(http, f"/v1/locks/{name}/acquire", {"session": session})

@@ -125,7 +125,6 @@ async def test_owner_has_the_name_of_the_next_unnamed_hold__it_is_kept(consensus
 
 @scenario
 async def test_reentry_from_a_lower_level__needs_both_releases_afterwards(consensus, http, app):
-    consensus.lock_machine.set_level(0, 0, UNNAMED_HOLDS_LEVEL - 1)
     body = {"session": await session_of(http)}
     _, first = await post(http, ACQUIRE, body | {"mode": "shared"})
     _, second = await post(http, ACQUIRE, body | {"mode": "shared"})

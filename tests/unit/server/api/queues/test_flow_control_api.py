@@ -7,7 +7,6 @@ import pytest
 from dss.client import DssError, NewMessage, Rate, connect
 from dss.client.queues.queue import requests_of
 from dss.server.core.queues import sizes
-from dss.server.core.queues.machine import QueueMachine
 from dss.server.services.queues import metrics, polls
 from helpers.in_process.queue_servers import run_with_queue_servers
 from helpers.waiting import until
@@ -70,20 +69,17 @@ def test_messages_from_another_partition__cannot_bypass_a_limit():
     run_with_client(scenario)
 
 
-@pytest.mark.parametrize(
-    ("level", "partitions", "error"), [(4, 1, "feature_level"), (5, 2, "one partition")]
-)
-def test_refused_unique_id__does_not_fail_concurrent_sends(level, partitions, error):
+def test_refused_unique_id__does_not_fail_concurrent_sends():
     async def scenario(setting, client):
         queue = client.queue("jobs")
-        await queue.create(partitions=partitions)
-        assert error in await refusal(queue.create(rate=Rate(1)))
+        await queue.create(partitions=2)
+        assert "one partition" in await refusal(queue.create(rate=Rate(1)))
         others = map(queue.send, range(20))
         refused, *_ = await asyncio.gather(refusal(queue.send(1, unique_id="u")), *others)
-        assert error in refused
+        assert "one partition" in refused
         assert (await queue.stats())["ready"] == 20
 
-    run_with_client(scenario, level=level)
+    run_with_client(scenario)
 
 
 def test_full_queue__still_merges_a_unique_message():
@@ -228,52 +224,27 @@ def test_pauses_and_own_limits__hold_back_only_their_keys():
     run_with_client(scenario)
 
 
-@pytest.mark.parametrize("level", [5, 6])
 @pytest.mark.parametrize("op", ["ack", "reject", "release"])
-def test_unstarted_message__is_settled_at_any_level_and_refunded_from_level_6(level, op):
+def test_unstarted_message__is_refunded(op):
     async def scenario(setting, client):
         queue = client.queue("jobs")
         await queue.create(rate=Rate(1, per=600))
         await queue.send_many([1, 2])
         await getattr(queue, op)(*await queue.receive(), unstarted=True)
-        assert len(await queue.receive()) == (level == 6)
-        if level == 5:
-            for call in (queue.pause(1), queue.create(fair=True)):
-                assert "needs feature level 6" in await refusal(call)
+        assert len(await queue.receive()) == 1
 
-    run_with_client(scenario, level=level)
+    run_with_client(scenario)
 
 
-@pytest.mark.parametrize(("level", "tries"), [(4, 1), (5, 0), (6, 0)])
-def test_snooze__delays_the_message_and_from_level_5_uses_no_attempt(level, tries):
+def test_snooze__delays_the_message_and_uses_no_attempt():
     async def scenario(setting, client):
         queue = client.queue("jobs")
         await queue.create()
         await queue.send(1)
         await queue.snooze(*await queue.receive(), delay=600)
-        assert [(one.state, one.tries) for one in await queue.peek()] == [("delayed", tries)]
+        assert [(one.state, one.tries) for one in await queue.peek()] == [("delayed", 0)]
 
-    run_with_client(scenario, level=level)
-
-
-def test_log_at_level_5__gets_no_field_of_level_6(monkeypatch):
-    apply, log = QueueMachine.apply, bytearray()
-
-    def recording(machine, index, log_ms, commands):
-        log.extend(b"".join(machine.codec.encode_item(1, one) for one in commands))
-        return apply(machine, index, log_ms, commands)
-
-    async def scenario(setting, client):
-        queue = client.queue("jobs")
-        await queue.create()
-        await queue.send(1)
-        await queue.release(*await queue.receive(), unstarted=True)
-        await queue.snooze(*await queue.receive(), delay=1)
-
-    monkeypatch.setattr(QueueMachine, "apply", recording)
-    run_with_client(scenario, level=5)
-    assert b"configure" in log
-    assert not [name for name in (b"drops", b"unstarted", b"snoozed", b"reason") if name in log]
+    run_with_client(scenario)
 
 
 def test_key_has_an_override__the_queue_stays_fair():

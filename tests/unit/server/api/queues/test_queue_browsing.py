@@ -71,7 +71,7 @@ def numbers(wanted):
     return [number for number, reason in enumerate(REASONS) if wanted in reason]
 
 
-def make_older(setting, *nodes):
+def refuse_searches(setting, *nodes):
     for node in nodes:
         for method in (peek.SEARCH.name, letters.REASONS.name, letters.SELECT.name):
             del setting.world.nodes[node].transport.calls[method]
@@ -209,11 +209,11 @@ def test_messages_in_a_dead_letter_queue__are_grouped_and_selected_by_source(rep
     run_with_queue_servers(scenario, replication_factor=replicas)
 
 
-def test_leaders_of_an_older_release__are_replaced_by_the_local_replicas():
+def test_leaders_that_refuse__are_replaced_by_the_local_replicas():
     async def scenario(setting):
         await send(setting, 15, partitions=8)
         await reject_ready(setting)
-        make_older(setting, "queue-1", "queue-3")
+        refuse_searches(setting, "queue-1", "queue-3")
         assert await bodies(setting, "jobs/dead", limit=4) == list(range(15))
         assert await bodies(setting, "jobs/dead", contains="order") == numbers("order")
         assert (await get(setting, "jobs/dead/reasons"))["items"][0]["count"] == 9
@@ -221,7 +221,7 @@ def test_leaders_of_an_older_release__are_replaced_by_the_local_replicas():
     run_with_queue_servers(scenario)
 
 
-@pytest.mark.parametrize("leader", ["older", "deposed"])
+@pytest.mark.parametrize("leader", ["refusing", "deposed"])
 def test_stale_replica__never_selects_what_to_drop(monkeypatch, leader):
     monkeypatch.setattr(letters, "LEADER_WAIT_S", 0)
 
@@ -238,8 +238,8 @@ def test_stale_replica__never_selects_what_to_drop(monkeypatch, leader):
         [taken] = (await setting.post("jobs/receive", {}))[1]["messages"]
         await setting.post("jobs/reject", {"receipt": taken["receipt"], "reason": "keep this"})
         partitions.machines[partition] = stale
-        if leader == "older":
-            make_older(setting, "queue-1")
+        if leader == "refusing":
+            refuse_searches(setting, "queue-1")
         else:
             partitions.led.append(partition)
         result = await setting.post("jobs/dead/drop", {"match": {"reason": "timeout"}}, node=2)
@@ -281,22 +281,19 @@ def test_election_during_a_drop_of_spilled_letters__drops_exactly_the_matches(
     run_with_queue_servers(scenario, replication_factor=replicas)
 
 
-def test_older_leader_and_no_local_replica__refuses_only_the_filters(monkeypatch):
+def test_refusing_leader_and_no_local_replica__refuses_only_the_filters(monkeypatch):
     monkeypatch.setattr(letters, "LEADER_WAIT_S", 0)
 
     async def scenario(setting):
         await send(setting, 15, partitions=8)
         await reject_ready(setting)
-        make_older(setting, "queue-1", "queue-3")
-        assert await bodies(setting, "jobs/dead", limit=4) == list(range(15))
-        previews = (await get(setting, "jobs/dead", body_bytes_max=0))["items"]
-        assert [one["body_preview"] for one in previews] == [""] * 15
+        refuse_searches(setting, "queue-1", "queue-3")
         for problem in (
             await get(setting, "jobs/dead", contains="order"),
             await get(setting, "jobs/dead/reasons"),
             (await setting.post("jobs/dead/drop", {"match": {"contains": "order"}}, node=2))[1],
         ):
-            assert (problem["status"], "older release" in problem["detail"]) == (503, True)
+            assert (problem["status"], "unreachable" in problem["detail"]) == (503, True)
         assert (await setting.get("jobs/stats"))[1]["dead"] == 15
 
     run_with_queue_servers(scenario, replication_factor=1)

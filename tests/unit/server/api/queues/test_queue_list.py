@@ -9,7 +9,6 @@ from dss.base.client_identity import identity_headers, this_process
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.observe.metrics import Registry
 from dss.server.services.queues import metrics
-from dss.server.services.queues.admin import statistics
 from dss.server.services.queues.receive import consumers
 from helpers.in_process.queue_servers import LONG_MS, run_with_queue_servers
 from helpers.waiting import until
@@ -50,14 +49,9 @@ async def fill(setting):
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
-@pytest.mark.parametrize("older_peers", [False, True])
-def test_list__pages_in_each_order(replicas, older_peers):
+def test_list__pages_in_each_order(replicas):
     async def scenario(setting):
         await fill(setting)
-        if older_peers:
-            for node in ("queue-1", "queue-3"):
-                for method in (statistics.FIGURES.name, consumers.IDS.name):
-                    del setting.world.nodes[node].transport.calls[method]
         assert await names(setting, 2) == [["a/0", "a/1", "a/2", "a/3", "b"]]
         assert await names(setting, 2, prefix="a/", limit=2) == [["a/0", "a/1"], ["a/2", "a/3"]]
         by_ready = [["a/3", "a/2"], ["a/1", "a/0"], ["b"]]
@@ -255,7 +249,7 @@ def test_consumers_beyond_the_limits__work_and_former_ones_make_room(monkeypatch
     run_with_queue_servers(scenario)
 
 
-def test_consumers_with_an_older_or_unreachable_node__name_that_node():
+def test_consumers_with_a_refusing_or_unreachable_node__name_that_node():
     async def scenario(setting):
         await create_jobs(setting, 1)
         del setting.world.nodes["queue-1"].transport.calls[consumers.LIST.name]

@@ -256,27 +256,3 @@ def test_invalid_delays_and_ttls__errors_name_the_field() -> None:
         assert 3_500_000 < seen["items"][0]["due_ms"] <= 3_600_000
 
     run_with_queue_servers(scenario)
-
-
-def test_below_the_feature_level__uses_the_old_rules_or_refuses() -> None:
-    async def scenario(setting: Setting) -> None:
-        stream = await create_queue(setting, max_deliveries=1)
-        await send(stream, 1)
-        [message] = await take(stream, 1)
-        assert "token" not in message
-        one = {"queue": "jobs", "receipt": message["receipt"]}
-        status, body = await stream.one("reject", **one)
-        assert (status, body["code"]) == (409, "feature_level")
-        assert await stream.one("nack", reason="why", **one) == (200, {})
-        _, page = await stream.one("dead.list", queue="jobs")
-        assert [(one["tries"], one.get("cause")) for one in page["items"]] == [(1, None)]
-        for op, args in (
-            ("purge", {}),
-            ("dead.redrive", {"all": True}),
-            ("queue.change", {"settings": {"paused": True}}),
-            ("send", {"body_json": b"1", "dedup_id": "x"}),
-        ):
-            status, body = await stream.one(op, queue="jobs", **args)
-            assert (status, body["code"]) == (409, "feature_level"), op
-
-    run_with_queue_servers(scenario, level=2)

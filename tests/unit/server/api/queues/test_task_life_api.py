@@ -13,6 +13,7 @@ from dss.server.api.common.auth import Guard
 from dss.server.core.queues.commands import SetClock
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.admin import peek
+from dss.server.services.queues.send import unique_tasks
 from dss.server.services.queues.tasks import lookups, situations, upkeep
 from helpers.in_process.queue_servers import run_with_queue_servers
 from helpers.inputs.token_specs import bearer_of, token_spec
@@ -232,8 +233,7 @@ def test_failure_in_a_dead_letter_queue__is_found_until_its_redrive(settings):
 
 
 @both
-@pytest.mark.parametrize("level", [6, 7])
-def test_cancel__waiting_task_ends_at_once_with_its_notifications(settings, level):
+def test_cancel__waiting_task_ends_at_once_with_its_notifications(settings):
     async def scenario(jobs):
         sent = await jobs.send()
         status = await jobs.cancel(sent)
@@ -241,12 +241,12 @@ def test_cancel__waiting_task_ends_at_once_with_its_notifications(settings, leve
         [write] = status["notifications"]["writes"]
         assert write["key"] == f"dss/results/jobs/{sent}"
         assert not (await jobs.post("receive"))["messages"]
-        assert await jobs.state(sent) == ("cancelled" if level == 7 else "deleted")
+        assert await jobs.state(sent) == "cancelled"
         url = f"{jobs.setting.urls[0]}/v1/queues:finished"
         async with jobs.setting.http.get(url) as response:
             assert [one["task_id"] for one in (await response.json())["recent"]] == [sent]
 
-    with_jobs(scenario, settings if level == 7 else {}, level=level)
+    with_jobs(scenario, settings)
 
 
 @both
@@ -640,9 +640,8 @@ def test_message_in_a_dead_letter_queue__shows_its_contents_only_with_peek_on_th
     with_jobs(scenario, guard=Guard([token_spec("all"), owner]))
 
 
-@pytest.mark.parametrize("level", [6, 7])
 @pytest.mark.parametrize("in_one_batch", [False, True])
-def test_unique_id__merges_only_tasks_with_the_same_name(level, in_one_batch):
+def test_unique_id__merges_only_tasks_with_the_same_name(in_one_batch):
     async def scenario(jobs):
         bodies = [{"task": name, "args": [1]} for name in "ababc"] + ["text", "other text"]
         messages = [{"body": body, "unique_id": "order-42"} for body in bodies]
@@ -653,20 +652,18 @@ def test_unique_id__merges_only_tasks_with_the_same_name(level, in_one_batch):
         assert [ids.index(one) for one in ids[:5]] == [0, 1, 0, 1, 4]
         assert ids[5] == ids[6]
 
-    with_jobs(scenario, level=level)
+    with_jobs(scenario)
 
 
-def test_unique_id__still_merges_with_a_task_that_was_sent_before_the_upgrade():
+def test_unique_id__still_merges_with_a_task_that_was_sent_before_the_upgrade(monkeypatch):
     async def scenario(jobs):
-        world = jobs.setting.world
-        waiting = await jobs.send("a", unique_id="order-42")
-        for number in world.queue_groups():
-            for machine in world.groups[number].machines.values():
-                machine.set_level(0, world.now_ms(), 7)
+        with monkeypatch.context() as patch:
+            patch.setattr(unique_tasks, "scoped_unique_id", lambda name, plain: plain)
+            waiting = await jobs.send("a", unique_id="order-42")
         assert await jobs.send("b", unique_id="order-42") != waiting
         assert await jobs.send("a", unique_id="order-42") == waiting
 
-    with_jobs(scenario, level=6)
+    with_jobs(scenario)
 
 
 def test_cancel_with_the_kind_of_its_id__is_audited(caplog):

@@ -10,7 +10,6 @@ from dss.client import Worker, connect
 from dss.client.queues import heartbeat
 from dss.client.worker.attempts import current_attempt
 from dss.server.api.common.auth import Guard
-from dss.server.api.queues.stream import QueueStream
 from dss.server.services.queues.admin import finished
 from dss.server.services.queues.receive import consumers, workers
 from helpers.in_process.queue_servers import run_with_queue_servers
@@ -231,21 +230,12 @@ def test_flood_of_workers_and_task_names__is_bounded(monkeypatch):
     with_queue(scenario)
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_idle_worker_or_older_node__causes_no_stream_of_heartbeats(monkeypatch, caplog, is_older):
-    ops, call, calls = QueueStream.ops, heartbeat.Heartbeats._call, []
+def test_idle_worker__causes_no_stream_of_heartbeats(monkeypatch, caplog):
+    call, calls = heartbeat.Heartbeats._call, []
     monkeypatch.setattr(heartbeat.Heartbeats, "_call", lambda *args: calls.append(1) or call(*args))
-    if is_older:
-        monkeypatch.setattr(
-            QueueStream,
-            "ops",
-            lambda self: {k: v for k, v in ops(self).items() if k != "heartbeat"},
-        )
 
     async def scenario(setting, client, queue):
-        async with working(client) as hang:
-            if is_older:
-                await hang.send()
+        async with working(client):
             await asyncio.sleep(0.5)
             assert len(calls) <= 2
             assert not [one for one in caplog.records if one.levelname in ("WARNING", "ERROR")]

@@ -15,8 +15,7 @@ def simulate(seed: int, forgets: float = 0, stops: float = 0, loads: bool = Fals
         stops: the probability of a graceful shutdown after each operation.
         loads: if True, half of the operations cache a database row or increment a counter.
     """
-    older = 0.1 if stops and seed % 4 == 0 else 0
-    world = World(seed, older, mixed_leases=stops > 0 and seed % 4 == 1, loads=loads)
+    world = World(seed, mixed_leases=stops > 0 and seed % 4 == 1, loads=loads)
     world.run_until(world.now + 500)
     faulty = world.random.random() < 0.7
     for _ in range(150):

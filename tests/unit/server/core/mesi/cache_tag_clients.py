@@ -78,10 +78,6 @@ class SimService(CacheService):
         self._sim_node, self.core = node, node.core
         self._agent, self._clock_ms, self._loop = node.core.agent, node.clock, loop
 
-    @property
-    def supports_tags_and_leases(self) -> bool:
-        return True
-
     def _new_request(self) -> tuple[int, asyncio.Future[CacheResult]]:
         node, future = self._sim_node, self._loop.create_future()
         node.world.request_count += 1

@@ -33,7 +33,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, get_args
+from typing import Any
 
 from cache_loaders import COUNTER, FAR_MS, ROW, Loaders
 from cache_near import COUNT, NEAR_MS, NearReader
@@ -51,11 +51,7 @@ from dss.server.core.mesi.messages import (
     DELETE,
     INCR,
     PUT,
-    AuditMessage,
-    HandoverMessage,
-    LoadLeaseMessage,
     Record,
-    TakeoverMessage,
 )
 from dss.server.core.mesi.node import CacheNode
 from dss.server.core.mesi.owners import SlotOwner
@@ -63,8 +59,6 @@ from dss.server.core.mesi.states import Phase, State
 
 LEASE_MS = 400
 INFINITY = 1 << 60
-_LATER = (HandoverMessage, TakeoverMessage, AuditMessage, LoadLeaseMessage)
-LEVEL_3 = frozenset(kind for kinds in _LATER for kind in get_args(kinds))
 
 
 @dataclass
@@ -190,10 +184,8 @@ class SimNode:
         """The result callbacks of the pending requests that are not in the history, by `ref`."""
         self.ledger = Ledger()
         self.timer = 0
-        self.supports_failover = True
         self.drains = False
         self.leaves = False
-        self.peer_boots: dict[str, str] = {}
         self.ended = 0
 
     @property
@@ -211,8 +203,6 @@ class SimNode:
             return
         self.boots += 1
         self.drains = self.leaves = False
-        self.peer_boots = {}
-        self.supports_failover = not world.older or world.random.random() >= world.older
         self.core = CacheNode(
             self.name,
             self.boot,
@@ -222,7 +212,7 @@ class SimNode:
             capacity_bytes=world.capacity_bytes,
             started_ms=self.clock(),
             peers=[name for name in world.names if name != self.name],
-            takeover_enabled=world.takeover_enabled and self.supports_failover,
+            takeover_enabled=world.takeover_enabled,
         )
         self.core.near.quiet_ms = 20
         if self.core.audit is not None:
@@ -230,8 +220,6 @@ class SimNode:
             self.core.audit.due_ms = 0
         self.memory_free_at = world.now
         self.ledger = Ledger()
-        if not self.supports_failover:
-            self.acquire_slots()  # a legacy node acquires at once, and serves after a lease
         for other in world.nodes.values():
             if other is not self and other.core is not None:
                 world.cut.discard(frozenset((self.name, other.name)))
@@ -249,9 +237,8 @@ class SimNode:
         self.feed(fx.SlotsAcquired(numbers, now))
 
     def connect(self, other: SimNode) -> None:
-        both = self.supports_failover and other.supports_failover
-        other.feed(fx.LinkUp(self.name, self.boot, both, both))
-        self.feed(fx.LinkUp(other.name, other.boot, both, both))
+        other.feed(fx.LinkUp(self.name, self.boot))
+        self.feed(fx.LinkUp(other.name, other.boot))
 
     def leave(self, away: int) -> None:
         """Shut down gracefully, and restart `away` ms after exiting.
@@ -335,8 +322,6 @@ class SimNode:
             boots, event = self.unfed.pop(0)
             if self.core is None or boots != self.boots:
                 continue
-            if isinstance(event, fx.LinkUp):
-                self.peer_boots[event.peer] = event.boot
             self.step([event])
 
     def step(self, events: list[Any]) -> None:
@@ -508,7 +493,6 @@ class World:
     """A simulated cluster with its clock, network, backing store and clients, driven by `seed`.
 
     Args:
-        older: the probability that a node starts with an old release that has no failover.
         mixed_leases: if True, the nodes differ in how long a cached copy stays valid unrenewed.
         loads: if True, some clients use the cache in front of a simulated database.
         near: if True, some clients also keep values in an in-process (near) cache.
@@ -519,7 +503,6 @@ class World:
     def __init__(
         self,
         seed: int,
-        older: float = 0,
         mixed_leases: bool = False,
         loads: bool = False,
         near: bool = False,
@@ -527,7 +510,6 @@ class World:
         audit_ms: int = 50,
     ) -> None:
         self.random = random.Random(seed)
-        self.older = older
         self.audit_ms = audit_ms
         self.takeover_enabled = takeover_enabled
         self.now = 1_000
@@ -614,8 +596,6 @@ class World:
             return
         boot, target_boots = source.boot, target.boots
         message = effect.message
-        if type(message) in LEVEL_3 and source.peer_boots[target.name] == target.boot:
-            assert target.supports_failover, f"{target.name} does not know {message}"
         for copy in range(2 if self.random.random() < self.duplicates else 1):
             when = self.now + self.random.randint(0, self.delay_max) + copy
             if not self.reorder and copy == 0:

@@ -24,7 +24,7 @@ def node(name: str, *peers: str, lease_ms: int = 1_000) -> CacheNode:
         takeover_enabled=True,
     )
     made.step([fx.SlotsAcquired({0: 41} if name == "a" else {})], 2_000)
-    made.step([fx.LinkUp(peer, f"{peer}1", True) for peer in peers], 2_000)
+    made.step([fx.LinkUp(peer, f"{peer}1") for peer in peers], 2_000)
     made.step([received(peer, ms.Hello(1, made.boot, 1_000)) for peer in peers], 2_000)
     return made
 

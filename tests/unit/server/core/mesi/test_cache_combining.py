@@ -23,7 +23,7 @@ from dss.server.core.mesi.states import State
 from helpers.in_process.cache_cluster import cluster
 
 
-def waiting_agent(level_3: bool = True) -> Agent:
+def waiting_agent() -> Agent:
     """Return the agent of node `b`, with a write of `k` pending at home `a`."""
     agent = Agent(
         "b",
@@ -34,7 +34,7 @@ def waiting_agent(level_3: bool = True) -> Agent:
         epoch=1,
         trace=deque(),
     )
-    agent.on_link_up(fx.LinkUp("a", "a1", level_3), 0)
+    agent.on_link_up(fx.LinkUp("a", "a1"), 0)
     agent.on_operation(fx.Write(1, "k", PUT, b"first"), 100)
     take_effects(agent)
     return agent
@@ -107,24 +107,6 @@ def test_incompatible_operation__is_not_combined(second: fx.Write | fx.Read) -> 
     agent.on_operation(fx.Write(4, "k", INCR, delta=1), 101)
     (write,) = writes(granted(agent, 1, 7))
     assert (write.delta, write.count) == (1, 1)
-
-
-def test_legacy_home__gets_one_request_per_write() -> None:
-    agent = waiting_agent(level_3=False)
-    for ref in (2, 3):
-        agent.on_operation(fx.Write(ref, "k", INCR, delta=1), 101)
-    (write,) = writes(granted(agent, 1, 7))
-    assert (write.delta, write.count) == (1, 1)
-
-
-def test_home_restarts_as_a_legacy_node__combined_writes_fail_with_503() -> None:
-    agent = waiting_agent()
-    for ref in (2, 3):
-        agent.on_operation(fx.Write(ref, "k", PUT, b"%d" % ref), 101)
-    agent.on_link_up(fx.LinkUp("a", "a2", False), 102)
-    effects = take_effects(agent)
-    assert [(ref, status) for ref, status, *_ in results(effects)] == [(1, 504), (2, 503), (3, 503)]
-    assert writes(effects) == []
 
 
 def test_combined_increments_overflow__are_retried_one_by_one(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ def home_with_pending_put(ttl_ms=0):
         "a", "a1", home_of=lambda key: "a", slot_of=lambda key: 0,
         lease_ms=1_000, capacity_bytes=10_000, started_ms=0,
     )  # fmt: skip
-    home.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1", True)], 2_000)
+    home.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 2_000)
     (write,) = home.step([fx.Write(1, "k", ms.PUT, b"v", "text/plain", ttl_ms)], NOW_MS)
     assert home.directory._entries["k"].phase is Phase.WRITING_DIRECTLY
     return home, write

@@ -47,8 +47,8 @@ def next_process(*peers: str, lease_ms: int = LEASE_MS) -> CacheNode:
     )
 
 
-def link_to(made: CacheNode, *others: str, supports_failover: bool = True) -> None:
-    made.step([fx.LinkUp(other, f"{other}1", supports_failover) for other in others], 2_000)
+def link_to(made: CacheNode, *others: str) -> None:
+    made.step([fx.LinkUp(other, f"{other}1") for other in others], 2_000)
 
 
 def sent(effects: list[fx.Effect]) -> list[tuple[str, Any]]:
@@ -103,11 +103,8 @@ def test_unresponsive_sharer__is_awaited_until_its_lease_expires() -> None:
     assert sent(home.step([fx.Tick()], 6_010)) == [("b", ms.HandoverRequest(1, "a1"))]
 
 
-@pytest.mark.parametrize("others", [[], ["b"], ["b", "c"]])
-def test_no_peer_or_a_legacy_peer__shuts_down_without_a_handover(others: list[str]) -> None:
+def test_no_peer__shuts_down_without_a_handover() -> None:
     home = node("a")
-    link_to(home, *others[:1], supports_failover=False)
-    link_to(home, *others[1:])
     assert home.step([fx.Leave()], 5_000) == []
     assert home.handover.stage is Stage.DONE
     assert not home.directory.uncached
@@ -119,7 +116,7 @@ def test_taking_over_the_slots_fails__is_retried_until_the_home_is_back() -> Non
     (first,) = successor.step([received("a", ms.HandoverRequest(1, "a1"))], 5_000)
     (second,) = successor.step([fx.SlotsTakenOver("a", first.owner, {}, has_failed=True)], 5_500)
     assert first == second
-    successor.step([fx.LinkUp("a", "a2", True)], 6_100)
+    successor.step([fx.LinkUp("a", "a2")], 6_100)
     assert successor.step([fx.SlotsTakenOver("a", second.owner, {}, has_failed=True)], 6_500) == []
 
 
@@ -227,7 +224,7 @@ def test_home_is_back__its_failover_home_finishes_open_requests_and_ends() -> No
     assert successor.handover.replaced_homes == ["a"]
     read_request = ms.GetShared("k", 1, "b1", 1, 1, 5_000)
     (read,) = successor.step([received("c", read_request)], 5_002)
-    back = [fx.LinkUp("a", "a2", True), fx.Receive("a", "a2", ms.Serving(1, "a2"))]
+    back = [fx.LinkUp("a", "a2"), fx.Receive("a", "a2", ms.Serving(1, "a2"))]
     successor.step(back, 5_003)
     assert successor.handover.replaced_homes == []
     ((peer, refusal),) = sent(
@@ -242,7 +239,7 @@ def test_slots_are_taken_over_after_the_home_is_back__no_failover_starts() -> No
     late = node("b")
     link_to(late, "a", "c")
     late.step([received("a", ms.HandoverRequest(1, "a1"))], 5_000)
-    back = [fx.LinkUp("a", "a2", True), fx.Receive("a", "a2", ms.Serving(1, "a2"))]
+    back = [fx.LinkUp("a", "a2"), fx.Receive("a", "a2", ms.Serving(1, "a2"))]
     late.step(back, 5_001)
     assert late.step([fx.SlotsTakenOver("a", "b/b1/1/a1/0", {0: 50})], 5_002) == []
     assert late.handover.replaced_homes == []

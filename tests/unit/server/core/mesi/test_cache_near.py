@@ -41,7 +41,7 @@ def node(capacity_bytes: int = 10_000, home: str = "a") -> CacheNode:
         started_ms=-10_000,
         peers=["b"],
     )
-    made.step([fx.SlotsAcquired({0: 0}), fx.LinkUp("b", "b1", True)], 0)
+    made.step([fx.SlotsAcquired({0: 0}), fx.LinkUp("b", "b1")], 0)
     return made
 
 
@@ -123,7 +123,7 @@ def test_home_restarts__its_events_are_deferred_until_near_copies_are_dropped() 
     assert line is not None
     assert made.near.renew(ONE, 1, fresh=True)
     assert made.near.grant(ONE, line, 1)
-    link = fx.LinkUp("b", "b2", True)
+    link = fx.LinkUp("b", "b2")
     serves = fx.Receive("b", "b2", ms.Serving(1, "b2"))
     (invalidation,) = made.step([fx.LinkDown("b"), link, serves], 2)
     assert isinstance(invalidation, fx.InvalidateNearCopy)

@@ -91,7 +91,7 @@ def count_writes(world):
 
 def simulate_retries(seed):
     """Run and check one seed. Return counts of the notable outcomes that it covered."""
-    world = World(seed, older=0.1 * (seed % 8 == 7), takeover_enabled=True)
+    world = World(seed, takeover_enabled=True)
     chance, choice = world.random.random, world.random.choice
     applied, requests = count_writes(world), []
     world.run_until(world.now + 500 + CACHE_ID_MARGIN_MS)

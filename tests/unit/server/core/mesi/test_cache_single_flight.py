@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from cache_simulation import judge, simulate
-from msgspec.structs import replace
 
 from dss.base import limits
 from dss.server.core.mesi import effects as fx
@@ -296,23 +295,6 @@ def test_home_restarts__its_leases_are_revoked_and_the_waiter_gets_a_new_one(
     asyncio.run(main())
 
 
-def test_legacy_home__returns_a_miss_without_a_lease(tmp_path: Path) -> None:
-    async def main() -> None:
-        made = Cluster(2, f"sqlite://{tmp_path}/memory.db")
-        made.configs["cache-1"] = replace(made.configs["cache-1"], feature_level_max=2)
-        for name in made.configs:
-            await made.start(name)
-        await made.ready()
-        two = made.nodes["cache-2"].service
-        result = await claim(two, made.key_at("cache-1"))
-        assert (result.status, result.claim) == (404, 0)
-        assert (await claim(two, made.key_at("cache-2"))).claim
-        for name in list(made.nodes):
-            await made.stop(name)
-
-    asyncio.run(main())
-
-
 def test_too_many_leases_or_waiters__lease_is_denied_but_the_read_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -360,7 +342,7 @@ def test_second_failover_of_a_home__revokes_the_leases_of_the_first() -> None:
         capacity_bytes=1_000,
         started_ms=0,
     )
-    node.step([fx.SlotsAcquired({0: 1}), fx.LinkUp("a", "a1", True)], 5_000)
+    node.step([fx.SlotsAcquired({0: 1}), fx.LinkUp("a", "a1")], 5_000)
 
     def claim_at(now_ms: int) -> CacheResult:
         (read,) = node.step([fx.ReadOrLoad(now_ms, "k", MINUTE_MS, 0)], now_ms)
@@ -372,7 +354,7 @@ def test_second_failover_of_a_home__revokes_the_leases_of_the_first() -> None:
         return result
 
     def hand_over(boot: str, sequence: int, now_ms: int) -> None:
-        node.step([fx.LinkUp("a", boot, True)], now_ms)
+        node.step([fx.LinkUp("a", boot)], now_ms)
         (request,) = node.step([fx.Receive("a", boot, HandoverRequest(1, boot))], now_ms)
         node.step([fx.SlotsTakenOver("a", request.owner, {0: sequence})], now_ms)
 
@@ -384,37 +366,6 @@ def test_second_failover_of_a_home__revokes_the_leases_of_the_first() -> None:
     assert isinstance(result, CacheResult)
     assert (result.status, result.code) == (412, "claim_ended")
     assert claim_at(5_005).claim == 201
-
-
-def test_waiter_restarts_as_a_legacy_node__is_sent_no_load_lease_message() -> None:
-    home = CacheNode(
-        "a",
-        "a1",
-        home_of=lambda key: "a",
-        slot_of=lambda key: 0,
-        lease_ms=1_000,
-        capacity_bytes=1_000,
-        started_ms=0,
-    )
-    home.step([fx.SlotsAcquired({0: 1}), fx.LinkUp("b", "b1", True)], 5_000)
-
-    def replies(*events: fx.Event) -> list[fx.Effect]:
-        effects = home.step(events, 5_001)
-        while effects and isinstance(effects[0], fx.ReadStore):
-            effects = home.step([fx.StoreRead("k", effects[0].txn, None)], 5_001)
-        return effects
-
-    first, second = (
-        fx.Receive("b", "b1", GetLoadLease("k", 1, "a1", request, 1, 5_000, 0, MINUTE_MS, 5_000))
-        for request in (1, 2)
-    )
-    (given,) = replies(first)
-    assert isinstance(given, fx.Send)
-    assert isinstance(given.message, LoadLeaseReply)
-    assert given.message.claim
-    assert replies(second) == []
-    (write,) = replies(fx.LinkUp("b", "b2", False), fx.Write(1, "k", PUT, b"v"))
-    assert isinstance(write, fx.WriteStore), "and the waiter gets no reply"
 
 
 def delete_does_not_end_the_lease(patch: pytest.MonkeyPatch) -> None:

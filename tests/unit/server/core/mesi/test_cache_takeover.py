@@ -77,7 +77,7 @@ def test_ownership_lease_has_expired__only_a_heartbeat_restores_it() -> None:
     home.step([received("b", ms.OwnershipAck(1, "a1", 2_000))], 2_001)
     assert write(home, 2_002)
     (heartbeat,) = [e for e in home.step([fx.Tick()], 9_000) if isinstance(e, fx.Heartbeat)]
-    home.step([fx.LinkUp("b", "b2", True)], 9_001)
+    home.step([fx.LinkUp("b", "b2")], 9_001)
     home.step([fx.Receive("b", "b2", ms.OwnershipAck(1, "a1", 9_001))], 9_002)
     effects = home.step([fx.Write(1, "k", PUT, b"w", if_match=(77,))], 9_003)
     (read,) = [e for e in effects if isinstance(e, fx.ReadStore)]
@@ -136,7 +136,7 @@ def test_home_is_back_before_the_takeover_completes__no_failover_starts() -> Non
     """Other nodes may still read copies from the home's previous process."""
     successor = node("b", "a", "c")
     takeover_ms, _ = take_over(successor, [50] * 9)
-    successor.step([fx.LinkUp("a", "a2", True)], takeover_ms + 1)
+    successor.step([fx.LinkUp("a", "a2")], takeover_ms + 1)
     successor.step([fx.SlotsTakenOver("a", SUCCESSOR, {0: 60})], takeover_ms + 2)
     successor.step([fx.Tick()], takeover_ms + 5_000)
     assert successor.handover.replaced_homes == []
@@ -203,7 +203,7 @@ def test_link_to_the_home_flaps__a_read_fails_within_a_bounded_time() -> None:
     effects = reader.step([fx.Read(1, "k")], 5_000)
     for now_ms in range(5_500, 15_000, 500):
         effects += reader.step([fx.LinkDown("a"), fx.Tick()], now_ms)
-        effects += reader.step([fx.LinkUp("a", "a1", True)], now_ms + 100)
+        effects += reader.step([fx.LinkUp("a", "a1")], now_ms + 100)
     (result,) = [effect for effect in effects if isinstance(effect, fx.CacheResult)]
     assert (result.status, result.code) == (503, "home_unavailable")
 
@@ -221,10 +221,10 @@ def test_many_requests_are_parked__requests_to_other_homes_are_still_sent(
     assert len(sent(reader.step([fx.Read(99, "other")], 5_002), ms.GetShared)) == 1
 
 
-def silent_home(*, newer: bool) -> tuple[CacheNode, list[fx.Effect]]:
+def silent_home() -> tuple[CacheNode, list[fx.Effect]]:
     """Return a node whose read has been pending for a lease, and its effects during the wait."""
     reader = node("c", "a", "b")
-    reader.step([fx.LinkUp("a", "a1", newer)], 5_000)
+    reader.step([fx.LinkUp("a", "a1")], 5_000)
     reader.step([fx.Read(1, "k")], 5_000)
     effects: list[fx.Effect] = []
     for now_ms in range(5_100, 6_200, 100):
@@ -234,7 +234,7 @@ def silent_home(*, newer: bool) -> tuple[CacheNode, list[fx.Effect]]:
 
 def test_home_is_silent__a_write_waits_for_the_successor() -> None:
     """If the write were sent to the silent home, its outcome would be unknown."""
-    reader, _ = silent_home(newer=True)
+    reader, _ = silent_home()
     assert sent(reader.step([fx.Write(2, "l", PUT, b"v")], 6_200), ms.GetExclusive) == []
     tick(reader, 7_400)
     news = reader.step([received("b", ms.FailoverStarted(1, "a", "a1"))], 7_500)
@@ -242,11 +242,6 @@ def test_home_is_silent__a_write_waits_for_the_successor() -> None:
         e.peer for e in news if isinstance(e, fx.Send) and type(e.message) is ms.GetExclusive
     ]
     assert receivers == ["b"]
-
-
-def test_legacy_home_is_silent__reads_fail_without_waiting_for_a_successor() -> None:
-    _, effects = silent_home(newer=False)
-    assert [effect.status for effect in effects if isinstance(effect, fx.CacheResult)] == [503]
 
 
 def test_two_candidates__the_next_by_name_takes_over_first() -> None:
@@ -309,7 +304,7 @@ def taken_over(world: World) -> int:
 def test_long_outages__coherent_at_every_step_and_linearizable(first: int) -> None:
     count = 0
     for seed in range(first, first + BATCH):
-        kinds = ({}, {"older": 0.1, "stops": 0.03}, {"loads": True})[seed % 3]
+        kinds = ({}, {"stops": 0.03}, {"loads": True})[seed % 3]
         try:
             world = simulate_failovers(seed, **kinds)
             judge(world)

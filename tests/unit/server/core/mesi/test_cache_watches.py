@@ -19,7 +19,7 @@ BATCH = 3
 
 def simulate_watches(seed):
     """Run one seed, and return the keys of the watches that are still waiting at its end."""
-    world = World(seed, older=0.1 * (seed % 4 == 0), takeover_enabled=True)
+    world = World(seed, takeover_enabled=True)
     chance, choice = world.random.random, world.random.choice
     nodes, waiting = list(world.nodes.values()), {}
 

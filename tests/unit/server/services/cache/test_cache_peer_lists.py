@@ -204,20 +204,3 @@ def test_added_node_reaches_no_earlier_owner__takes_no_keys_until_one_connects(t
             await made.stop(name)
 
     asyncio.run(main())
-
-
-@pytest.mark.slow
-def test_unreachable_node_is_capped_below_ownership_leases__keeps_its_keys(tmp_path) -> None:
-    async def main() -> None:
-        made = Cluster(2, f"sqlite://{tmp_path}/memory.db")
-        capped = Node(replace(made.configs["cache-1"], feature_level_max=2), 1)
-        await capped.service.start()
-        await until(lambda: not problem(capped))
-        other, key = await made.start("cache-2"), made.key_at("cache-1")
-        await asyncio.sleep(5)  # A takeover would have begun by now.
-        assert (await other.service.write(key, PUT, b"other")).status == 503
-        assert (await capped.service.write(key, PUT, b"own")).status == 201
-        await capped.service.stop()
-        await other.stop()
-
-    asyncio.run(main())

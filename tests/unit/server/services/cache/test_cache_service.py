@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
@@ -178,37 +177,6 @@ def test_sharer_dies__write_waits_at_most_its_lease(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
-@pytest.mark.smoke
-def test_home_of_an_older_release_dies__its_keys_fail_with_503_until_it_is_back(
-    tmp_path: Path,
-) -> None:
-    async def main() -> None:
-        async with cluster(tmp_path) as made:
-            await made.stop("cache-1")
-            made.configs["cache-1"] = replace(made.configs["cache-1"], feature_level_max=2)
-            await made.start("cache-1")
-            await made.ready()
-            two = made.nodes["cache-2"].service
-            key, own = made.key_at("cache-1"), made.key_at("cache-2")
-            version = (await put(two, key, b"v")).version
-            await made.stop("cache-1")
-            await until(lambda: not made.nodes["cache-2"].links.links()["cache-1"]["up"])
-            for response in (await two.write(key, PUT, b"w"), await two.write(key, DELETE)):
-                assert (response.status, response.code) == (503, "home_unavailable")
-            assert (await put(two, own, b"x")).status == 201
-            await until(lambda: two.lookup(key) is None)
-            assert (await two.read(key)).status == 503
-            restarted = await made.start("cache-1")
-            assert restarted.service.readiness() is not None  # old copies may still live
-            await made.ready()
-            assert await get(two, key) == b"v"
-            assert (await put(restarted.service, key, b"w")).version > version
-            assert await get(two, key) == b"w"
-
-    asyncio.run(main())
-
-
 def test_stop_before_the_backing_store_is_reachable__stops_acquiring_slots(tmp_path: Path) -> None:
     async def main() -> None:
         made = Cluster(1, f"redis://127.0.0.1:{free_port()}/0")
@@ -321,34 +289,6 @@ def test_counter_that_keeps_its_expiry__only_the_first_increment_sets_it(tmp_pat
             assert third.ttl_left_ms > 60_000
             await one.write("m", INCR, delta=1)
             assert (await two.write("m", INCR, ttl_ms=60_000, keep_end=True)).ttl_left_ms == 0
-
-    asyncio.run(main())
-
-
-def test_home_of_an_older_release__unsupported_writes_are_rejected_with_a_reason(
-    tmp_path: Path,
-) -> None:
-    async def main() -> None:
-        async with cluster(tmp_path) as made:
-            one, two = (node.service for node in made.nodes.values())
-            assert (one.supports_tags_and_leases, two.supports_tags_and_leases) == (True, True)
-            await made.stop("cache-1")
-            made.configs["cache-1"] = replace(made.configs["cache-1"], feature_level_max=2)
-            old = (await made.start("cache-1")).service
-            await made.ready()
-            assert (old.supports_tags_and_leases, two.supports_tags_and_leases) == (False, False)
-            key = made.key_at("cache-1")
-            await put(two, key, b"1")
-            for response in (
-                await two.write(key, TOUCH, ttl_ms=60_000),
-                await two.write(key, INCR, delta=1, keep_end=True),
-            ):
-                assert (response.status, response.code) == (409, "feature_level")
-                assert "upgrade all nodes first" in response.message
-            fill = await two.write(key, PUT, b"2", claim=7)
-            assert (fill.status, fill.code) == (412, "claim_ended")
-            assert await get(two, key) == b"1"
-            assert (await two.write(key, INCR, delta=1)).value == b"2"
 
     asyncio.run(main())
 

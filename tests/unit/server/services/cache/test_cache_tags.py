@@ -4,7 +4,6 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from dss.server.core.mesi.messages import DELETE, INCR, TAG_KEY_PREFIX
@@ -99,28 +98,6 @@ def test_concurrent_increments_after_an_invalidation__none_is_lost(tmp_path: Pat
             await asyncio.gather(one.request_many(*[incr] * 10), two.request_many(*[incr] * 10))
             assert (await one.one("get", key="n"))[1]["value"] == b"20"
             await one.one("delete", key="n")
-
-    run_with_cache_streams(tmp_path, scenario)
-
-
-def test_node_of_an_older_release__no_tags_until_it_is_upgraded(tmp_path: Path) -> None:
-    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
-        made = setting.made
-        await made.stop("cache-2")
-        older = msgspec.structs.replace(made.configs["cache-2"], feature_level_max=2)
-        made.configs["cache-2"] = older
-        await made.start("cache-2")
-        await made.ready()
-        service = made.nodes["cache-1"].service
-        await until(lambda: not service.supports_tags_and_leases)
-        for op, args in (
-            ("set", {"key": "k", "value": b"1", "tags": ["t"]}),
-            ("forget", {"tags": ["t"]}),
-        ):
-            status, problem = await one.one(op, **args)
-            assert (status, problem["code"]) == (409, "feature_level")
-            assert "upgrade all nodes first" in problem["message"]
-        assert await statuses(one, "k") == [404]
 
     run_with_cache_streams(tmp_path, scenario)
 

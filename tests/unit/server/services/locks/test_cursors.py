@@ -3,7 +3,6 @@
 import pytest
 
 from dss.base.errors import Invalid
-from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.server.core.locks.machine import LockMachine
 from dss.server.services.locks.cursors import decode_cursor, encode_cursor
 from dss.server.services.locks.reads import _resolve_cursor
@@ -16,10 +15,8 @@ def test_cursor__round_trips_and_is_url_safe(name: str) -> None:
     assert cursor.replace("-", "").replace("_", "").isalnum()
 
 
-def test_invalid_cursor__is_refused_once_all_nodes_support_checksums() -> None:
+def test_invalid_cursor__is_refused() -> None:
     machine = LockMachine()
-    assert _resolve_cursor(machine, "zzz") == "zzz"
-    machine.set_level(0, 0, CHECKED_CURSORS_LEVEL)
     assert _resolve_cursor(machine, "") == ""
     assert _resolve_cursor(machine, encode_cursor("zzz")) == "zzz"
     for cursor in ("zzz", "%FF", "not a cursor", encode_cursor("zzz")[:-2], "ü"):

@@ -1,6 +1,5 @@
 import asyncio
 
-import msgspec
 import pytest
 
 from dss.base.errors import Invalid, NoQuorum
@@ -16,13 +15,11 @@ from dss.server.core.locks.commands import (
 )
 from dss.server.observe.metrics import Registry
 from dss.server.services.locks import disconnects as disconnects_module
-from dss.server.services.locks.reads import READ
 from dss.server.services.locks.service import LockService, register_metrics
 from helpers.clients.packed_commands import acquire, create, pack, requests_of
 from helpers.fakes.lock_dependencies import FakeConsensus, ListSink
 from helpers.fakes.transport import FakeTransport
 from helpers.in_process.lock_machine import sid
-from helpers.waiting import until
 
 
 def service(consensus=None, transport=None):
@@ -140,32 +137,6 @@ def test_read_on_a_follower__is_forwarded_to_the_leader():
         assert status == 200
         assert found["holders"][0]["label"] == "me"
         assert leader.reads == 1
-
-    asyncio.run(scenario())
-
-
-@pytest.mark.parametrize("newer", [["waits", {}], ["list", {"waiting": True}]])
-def test_query_that_an_older_leader_lacks__fails_without_the_rest_of_its_batch(newer):
-    async def scenario():
-        _, _, at_leader, at_follower, transport = pair()
-        await at_leader.start()
-        handlers = transport.reach("other").calls
-        serve = handlers[READ.name]
-
-        def serve_like_level_3(peer, body, reply):
-            items = msgspec.msgpack.decode(body)
-            if any("waiting" in args for _, _, args in items):
-                raise Invalid("list: Object contains unknown field `waiting`")
-            serve(peer, pack([item for item in items if item[1] != "waits"]), reply)
-
-        handlers[READ.name] = serve_like_level_3
-        sink = ListSink()
-        requests = [[1, "get", {"name": "a"}], [2, *newer], [3, "list", {}]]
-        at_follower.submit_stream(sink, requests_of(requests))
-        await until(lambda: len(sink.responses) == 3)
-        assert sink.responses[1][1]["state"] == "free"
-        assert (sink.responses[2][0], sink.responses[2][1]["code"]) == (409, "feature_level")
-        assert sink.responses[3] == (200, {"items": [], "next": None})
 
     asyncio.run(scenario())
 

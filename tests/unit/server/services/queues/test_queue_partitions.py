@@ -1,9 +1,8 @@
-"""A queue's own partitions: placement, feature levels, delivery order, dead letters and limits."""
+"""A queue's own partitions: placement, delivery order, dead letters and limits."""
 
 import asyncio
 from collections import Counter
 
-import msgspec
 import pytest
 
 from dss.base.errors import DssError
@@ -13,7 +12,6 @@ from dss.server.core.metadata.commands import Origin, PutQueue
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.queues.commands import Message, MessageWithOptions, QueueSettings
 from dss.server.core.queues.receipts import receipt
-from dss.server.services.queues import levels
 from dss.server.services.queues.admin import maintenance
 from dss.server.services.queues.admin.peek import PeekRequest
 from dss.server.services.queues.receive import balancing
@@ -59,17 +57,6 @@ async def error_code(work):
     with pytest.raises(DssError) as caught:
         await work
     return caught.value.code
-
-
-def set_level(world, groups, level):
-    for group in groups:
-        for machine in world.groups[group].machines.values():
-            machine.set_level(0, 0, level)
-
-
-def upgrade_nodes(world):
-    for node in world.nodes.values():
-        node.peer = node.transport.me = msgspec.structs.replace(node.peer, feature_level=4)
 
 
 def test_new_queue__is_fifo_for_all_kinds_of_messages_through_all_nodes():
@@ -134,36 +121,6 @@ def test_old_queue__keeps_all_partitions_and_its_hash():
         assert [outcome.body[0] for outcome in outcomes] == expected
 
     run_in_world(scenario)
-
-
-@pytest.mark.parametrize("lagging", [META_GROUP, partition_group(5)])
-def test_one_group_below_level_4__new_queues_use_all_partitions(lagging, monkeypatch):
-    monkeypatch.setattr(levels, "RISE_CHECKS", 2)
-
-    async def scenario(world, services):
-        upgrade_nodes(world)
-        set_level(world, [group for group in world.groups if group != lagging], 4)
-        for number, service in enumerate(services):
-            entry, _ = await service.put(f"jobs-{number}", QueueSettings())
-            assert (entry.layout, entry.settings.partitions) == ((), None)
-            refused = service.put("other", QueueSettings(partitions=1))
-            assert await error_code(refused) == "feature_level"
-        set_level(world, [lagging], 4)
-        for number, service in enumerate(services):
-            assert len((await service.put(f"new-{number}", QueueSettings()))[0].layout) == 1
-
-    run_in_world(scenario, queues=5, level=3)
-
-
-def test_partitions_about_to_reach_level_4__the_creation_waits_for_them():
-    async def scenario(world, services):
-        upgrade_nodes(world)
-        creating = asyncio.create_task(services[0].put("jobs", QueueSettings()))
-        await until(lambda: ("queue-2", "queue.led") in world.nodes["queue-1"].transport.called)
-        set_level(world, world.groups, 4)
-        assert len((await creating)[0].layout) == 1
-
-    run_in_world(scenario, level=3)
 
 
 @pytest.mark.slow

@@ -205,13 +205,12 @@ def test_put_on_one_node__send_and_receive_on_the_others() -> None:
     run_with_services(scenario)
 
 
-@pytest.mark.parametrize("level", [2, 3])
-def test_change__keeps_the_settings_that_are_not_named(level: int) -> None:
+def test_change__keeps_the_settings_that_are_not_named() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         one, two, _ = services
-        wanted = QueueSettings(visibility_ms=5, max_length=6)
+        wanted = QueueSettings(visibility_ms=5, max_length=6, partitions=1)
         entry, created = await one.change("jobs", wanted, ("max_length",))
-        assert (created, entry.settings) == (True, QueueSettings(max_length=6))
+        assert (created, entry.settings) == (True, QueueSettings(max_length=6, partitions=1))
         entry, created = await two.change("jobs", wanted, ("visibility_ms",))
         assert (created, entry.settings) == (False, wanted)
         before = {number: group.index for number, group in world.groups.items()}
@@ -219,7 +218,7 @@ def test_change__keeps_the_settings_that_are_not_named(level: int) -> None:
         changed = [n for n, group in world.groups.items() if group.index != before[n]]
         assert changed == [META_GROUP], "the partitions have nothing to do"
 
-    run_with_services(scenario, level=level)
+    run_with_services(scenario)
 
 
 def test_concurrent_changes__no_setting_is_lost() -> None:
@@ -649,11 +648,10 @@ def test_creation_or_unchanged_settings__wait_for_no_other_node() -> None:
     run_with_services(scenario)
 
 
-def test_other_nodes_are_cut_off_or_older__a_change_and_a_deletion_succeed() -> None:
+def test_other_node_is_cut_off__a_change_and_a_deletion_succeed() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         world.link("queue-2", up=False)
-        del world.nodes["queue-3"].transport.calls[CATCH_UP.name]
         entry, _ = await services[0].change("jobs", QueueSettings(paused=True), ("paused",))
         assert entry.settings.paused
         await services[0].delete("jobs")

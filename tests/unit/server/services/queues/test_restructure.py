@@ -224,10 +224,3 @@ def test_token_for_declared_queues__cannot_create_or_release_a_queue():
                     assert sent.status == 403
 
     run_with_queue_servers(scenario, Guard([token_spec("all"), tenant]))
-
-
-def test_older_feature_level__refuses_an_enforced_queue():
-    async def scenario(setting, queue):
-        assert (await declare(setting, max_length=5))[1]["code"] == "feature_level"
-
-    with_queue(scenario, level=6)

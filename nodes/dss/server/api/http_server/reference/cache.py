@@ -182,7 +182,7 @@ OPERATIONS: Final = {
         errors=_NOT_FOUND
         | {
             409: "This attempt had no effect, because its `request_id` cannot be checked: "
-            "`request_id_expired`, or `feature_level` if a cache node runs an older release."
+            "`request_id_expired`."
         },
     ),
     "POST /v1/cache:touch": OperationDoc(

@@ -16,7 +16,7 @@ _LEADER: Final[dict[str, Any]] = {
     "lost_disk": False,
     "lag": 0,
     "last_contact_ms": 0,
-    "supports_level": 4,
+    "supports_level": 8,
 }
 _FOLLOWER: Final = {
     **_LEADER,
@@ -32,7 +32,7 @@ _MEMBERS: Final = {
             "leader": "lock-1",
             "term": 3,
             "change_under_way": False,
-            "feature_level": 4,
+            "feature_level": 8,
             "members": [_LEADER, _FOLLOWER],
         }
     ]
@@ -97,7 +97,7 @@ OPERATIONS: Final = {
                     "role": "queue",
                     "version": __version__,
                     "boot_id": _BOOT_ID,
-                    "feature_level": 4,
+                    "feature_level": 8,
                     "uptime_ms": 86_000,
                     "ready": True,
                     "auth": True,
@@ -176,7 +176,7 @@ OPERATIONS: Final = {
                     "boot_id": _BOOT_ID,
                     "role": "lock",
                     "version": __version__,
-                    "feature_level": 4,
+                    "feature_level": 8,
                     "links": {"lock-2": {"up": True, "since_ms": 86_000}},
                     "groups": [
                         {
@@ -187,7 +187,7 @@ OPERATIONS: Final = {
                             "voted_for": "lock-1",
                             "last_log_term": 3,
                             "last_log_index": 5_120,
-                            "feature_level": 4,
+                            "feature_level": 8,
                         }
                     ],
                 },

@@ -1,9 +1,8 @@
 """Generates JSON schemas from Python types, in the form that client generators need.
 
 No schema has the keyword `default`. Some generators send a field's default whenever the caller
-omits the field, which resets a queue's other settings in a PATCH, and fails on an older node that
-does not know the field. Others make such a field mandatory. A request field's description states
-the default instead.
+omits the field, which resets a queue's other settings in a PATCH. Others make such a field
+mandatory. A request field's description states the default instead.
 """
 
 from collections.abc import Iterator, Sequence

@@ -187,7 +187,7 @@ OPERATIONS: Final = {
         request={"tokens": [42], "reason": "the import hangs"},
         errors={
             409: "Nothing was released: `holder_changed` (none of the tokens holds the lock any "
-            "more) or `feature_level` (the cluster is below feature level 5)."
+            "more)."
         },
     ),
     "GET /v1/locks/{name}": OperationDoc(

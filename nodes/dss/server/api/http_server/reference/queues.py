@@ -306,7 +306,7 @@ OPERATIONS: Final = {
     ),
     "POST /v1/queues/{name}/pause": OperationDoc(
         "A consumer sends this when an API has responded with `Retry-After`. The pause is "
-        "independent of the `paused` settings, and needs feature level 6.",
+        "independent of the `paused` settings.",
         {204: Reply("The pause is in effect.")},
         request={"duration_ms": 1_000},
     ),
@@ -332,10 +332,10 @@ OPERATIONS: Final = {
         },
     ),
     "PATCH /v1/queues/{name}/key": OperationDoc(
-        "Up to 1,000 keys of a queue can have such settings. They need feature level 6.",
+        "Up to 1,000 keys of a queue can have such settings.",
         {204: Reply("The settings are in effect.")},
         request={"key": "acme", "max_in_flight": 5},
-        errors={409: "`not_fair`, `too_many_keys` or `feature_level`: nothing was changed."},
+        errors={409: "`not_fair` or `too_many_keys`: nothing was changed."},
     ),
     "POST /v1/queues/{name}/key/purge": OperationDoc(
         "The key's leased messages, dead letters and settings remain.",
@@ -395,7 +395,7 @@ OPERATIONS: Final = {
     ),
     "POST /v1/queues/{name}/restore": OperationDoc(
         "`dss queue restore` calls this route with batches in an internal format. A retry adds no "
-        "message twice. The route needs feature level 6.",
+        "message twice.",
         {
             200: Reply(
                 "The batch is stored durably.",

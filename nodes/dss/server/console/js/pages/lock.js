@@ -18,9 +18,6 @@ import { html } from "../preact.js";
 import { WaitGraph } from "./wait_graph.js";
 
 const HOLDERS_NAMED_MAX = 5;
-const NEEDS_UPGRADE =
-  "Nothing was released: below feature level 5, the cluster cannot check who holds the lock. " +
-  "Finish the upgrade, or run “dss lock break”, which releases it from any holder.";
 const HOLDERS = [
   ["Holder", ({ label, process }) => html`<strong>${client(label, process)}</strong>`],
   ["Held for", ({ held_ms }) => duration(held_ms), "number"],
@@ -62,13 +59,7 @@ function ForceRelease({ name, holders, label = "Force-release" }) {
   };
   async function release({ reason }) {
     const body = { tokens: holders.map(({ token }) => token), reason };
-    const { broken } = await locks.post(path`locks/${name}/break`, body).catch((error) => {
-      // Older nodes lack the route. Their own force-release could hit the next holder.
-      if (error.code === "feature_level" || [404, 405].includes(error.status)) {
-        throw new Error(NEEDS_UPGRADE);
-      }
-      throw error;
-    });
+    const { broken } = await locks.post(path`locks/${name}/break`, body);
     return `Released ${name} from ${list(broken.map(({ holder }) => holder))}`;
   }
   return html`<${Action} label=${label} needs="admin" tone="danger" confirm=${confirm}

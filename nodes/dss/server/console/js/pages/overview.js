@@ -120,8 +120,8 @@ function nodeColumns(nodes) {
   ];
 }
 
-function status({ data, isDown }) {
-  if (!data) return isDown ? badge("Unreachable", "bad") : badge("Older release");
+function status({ data }) {
+  if (!data) return badge("Unreachable", "bad");
   return data.ready ? badge("Ready", "good") : badge("Not ready", "warn");
 }
 

@@ -57,7 +57,7 @@ function consumerState({ working, waiting }) {
   return badge(waiting ? "Waiting" : "Idle");
 }
 
-/** Returns the samples that the nodes have kept. A node of an older release has none. */
+/** Returns the samples that the nodes have kept. The page also works without them. */
 async function loadHistory(route) {
   const { samples } = await queues.get(`${route}/history`).catch(() => ({ samples: [] }));
   const [now, history] = [Date.now(), []];

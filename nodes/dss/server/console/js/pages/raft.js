@@ -66,8 +66,6 @@ const RESTARTS = [
 ];
 
 const restartReason = ({ reason }) => html`<${Facts} items=${[["Reason", reason]]} />`;
-const whyNoEvents = ({ status, message }) =>
-  status === 404 ? "it runs an older release, which records none." : message;
 
 const isSplit = ({ leader, candidates }) => !leader && candidates.length > 1;
 const TERMS = [
@@ -163,7 +161,7 @@ export function Raft({ parameters: { group = "1", range } }) {
         On Kubernetes, the operator resolves it.
       </p>`
       }
-      ${down.map(({ id, error }) => html`<p class="notice">No new events from ${id}: ${whyNoEvents(error)}</p>`)}
+      ${down.map(({ id, error }) => html`<p class="notice">No new events from ${id}: ${error.message}</p>`)}
       <${Card} title="Timeline" note="Each node remembers its events since it started." actions=${ranges}>
         ${lanes.some((lane) => lane.until) && html`<${Timeline} lanes=${lanes} terms=${terms} restarts=${restarts} rangeS=${Number(range)} />`}
       <//>

@@ -38,7 +38,7 @@ async function read(key) {
   });
   const marker = await response?.json().catch(() => null);
   if (typeof marker?.cron !== "string") return [];
-  // An older worker stores neither the names nor the times.
+  // A marker from before 0.4.0 has neither the names nor the times.
   const [, queue, name] = key.slice(PREFIX.length).match(/(?:(.*)\/)?(.*)/s);
   const { cron, task, sent_s = marker.handled ? marker.run_s : null, next_s } = marker;
   const text = (value) => (typeof value === "string" ? value : null);
@@ -97,7 +97,7 @@ function forget(schedule) {
 
 function runNow({ key, queue, name, request }, onSent) {
   if (!request) {
-    const why = "Its worker runs an older release, or its arguments are too large";
+    const why = "Its worker has stored no request for it, for example because its arguments are too large";
     return html`<button type="button" disabled title=${why}>Run now</button>`;
   }
   async function run() {

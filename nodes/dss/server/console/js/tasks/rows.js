@@ -65,7 +65,7 @@ function parseProgress(text) {
 }
 
 export function fromMessage(queue, message) {
-  const { id, state, task, key, waiting, running, report, throttled_by } = message;
+  const { id, state, task, key, waiting, running, report } = message;
   const failure =
     message.retry_reason ?? RETRY_CAUSES[message.retry_cause] ?? message.reason ?? task?.error;
   return {
@@ -77,8 +77,7 @@ export function fromMessage(queue, message) {
     task,
     key,
     message,
-    // A node of an older release may give only the limit.
-    waiting: waiting ?? (throttled_by && { reason: throttled_by, detail: throttled_by }),
+    waiting,
     attempts: message.tries - (waiting?.reason === "prefetched") + (task?.retries ?? 0),
     sent_at_ms: Date.now() - message.age_ms,
     due_at_ms: state === "delayed" ? Date.now() + message.due_ms : undefined,

@@ -1,12 +1,9 @@
 """Timed pauses of queues and keys, and the settings of single keys."""
 
 from dss.base.errors import Conflict, RemoteError
-from dss.base.levels import KEY_CONTROL_LEVEL
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import ChangeKey, Pause, Resume
 from dss.server.core.queues.flow import not_fair
-from dss.server.engine.levels import is_too_new
-from dss.server.services.queues.levels import level_error
 from dss.server.services.queues.replicas.partitions import Partitions, gather_results
 
 
@@ -24,7 +21,5 @@ async def submit_control(
     targets = own if entry.settings.has_flow_control else range(partitions.count)
     pending = {partition: partitions.submit(partition, command) for partition in targets}
     for status, body in await gather_results([pending[partition] for partition in own]):
-        if is_too_new(status, body):
-            raise level_error("a timed pause or a setting for one key", KEY_CONTROL_LEVEL)
         if status >= 400:
             raise RemoteError(status, body)

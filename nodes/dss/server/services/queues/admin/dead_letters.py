@@ -1,7 +1,7 @@
 """Dead letters in bulk: grouping them by reason, and selecting all that match a filter.
 
 Groups are counted on each partition's leader, or on this node's replica if the leader does not
-respond or runs an older release.
+respond.
 
 A selection is read only on a leader that has confirmed its leadership. A stale replica could still
 list a letter that has since been redriven and has died for another reason, and a drop would then
@@ -83,7 +83,7 @@ _Selected = dict[int, tuple[tuple[int, ...], _Position | None]]
 REASONS: Final = Method[tuple[str, str | None], _Summary]("queue.reasons")
 SELECT: Final = Method[_SelectRequest, _Selected]("queue.select")
 SELECT_KEY: Final = Method[_SelectRequest, _Selected]("queue.select_key")
-"""A separate RPC, because a node of an older release would ignore `Filter.key`."""
+"""The name under which a node of 0.4.0 sends a SELECT with a key."""
 
 
 class Letters:
@@ -164,13 +164,12 @@ class Letters:
         """Return the next batch of each partition in `positions`, from that partition's leader."""
         loop = asyncio.get_running_loop()
         found: _Selected = {}
-        method = SELECT if wanted.key is None else SELECT_KEY
         deadline_s = loop.time() + LEADER_WAIT_S
         while True:
             request = _SelectRequest(queue, wanted, positions)
             local, (responses, _) = await asyncio.gather(
                 self._select_led(request),
-                method.call_each(self._transport, self._partitions.leaders(), request),
+                SELECT.call_each(self._transport, self._partitions.leaders(), request),
             )
             for part in (local, *responses.values()):
                 found |= part
@@ -180,8 +179,7 @@ class Letters:
             if loop.time() >= deadline_s:
                 raise Unavailable(
                     f"partition {min(positions)} cannot be searched, because its leader is "
-                    "unreachable or runs an older release. Retry later, or select the messages "
-                    "by id",
+                    "unreachable. Retry later, or select the messages by id",
                     retry_after_ms=1_000,
                 )
             await asyncio.sleep(LEADER_RETRY_S)

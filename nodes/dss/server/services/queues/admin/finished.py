@@ -84,7 +84,7 @@ class FinishedTasks(msgspec.Struct):
     recent: list[FinishedTask]
     """The last 10 attempts that succeeded, and the last 10 that did not, newest first."""
     missing_nodes: list[str]
-    """The queue nodes whose share is missing, because they are down or run an older release."""
+    """The queue nodes whose share is missing, because they do not respond."""
 
 
 LIST: Final = Method[list[str], FinishedTasks]("queue.finished", 1_500)

@@ -24,7 +24,6 @@ from operator import itemgetter
 from typing import Final
 
 from dss.base.errors import DssError
-from dss.base.levels import QUEUE_FENCE_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
 from dss.base.names import is_direct_queue
 from dss.base.tasks import TaskSet, supervised
@@ -235,9 +234,6 @@ class Maintenance:
 
     async def _fence_all(self, entry: QueueEntry, nodes: list[str]) -> bool:
         """Stop all sends to a queue, and return True if it is still empty and unused."""
-        peers = map(self._transport.peer, nodes)
-        if not all(peer is not None and peer.feature_level >= QUEUE_FENCE_LEVEL for peer in peers):
-            return False
         if not await self._view.refresh():  # Without the lock nodes, the deletion would fail.
             return False
         request = entry.name, entry.version
@@ -255,14 +251,13 @@ class Maintenance:
 
         A peer that a node has never seen needs no entry, as `_unused_ms` is capped at the uptime.
         """
-        responses, refused = await CONTACTS.call_each(self._transport, present, None)
-        if len(responses) + len(refused) < len(present):
-            return [0]  # Any queue may have been used while a call timed out.
+        responses, _ = await CONTACTS.call_each(self._transport, present, None)
+        if len(responses) < len(present):
+            return [0]  # Any queue may have been used through a node that did not respond.
         contacts = [self._contacts(), *responses.values()]
         if set(self._others()).difference(present):
             led = {partition for partitions, _ in contacts for partition in partitions}
-            # A node of an older release does not report its contacts.
-            if refused or len(led) < self._partitions.count:
+            if len(led) < self._partitions.count:
                 return [0]
         return [ms for _, ages in contacts for node, ms in ages.items() if node not in present]
 

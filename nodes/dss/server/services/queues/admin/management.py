@@ -20,10 +20,8 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.receipts import parse_id
 from dss.server.core.queues.records import key_hash
 from dss.server.core.queues.search import Filter
-from dss.server.engine.levels import is_too_new
 from dss.server.services.queues.admin.dead_letters import Letters
 from dss.server.services.queues.admin.maintenance import Maintenance
-from dss.server.services.queues.levels import level_error
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.services.queues.types import Outcome, as_kind, group_by_partition, set_outcomes
 
@@ -160,8 +158,6 @@ class Management:
         safely retry its whole request.
         """
         status, body = await self._partitions.submit(partition, command)
-        if isinstance(command, Promote) and is_too_new(status, body):
-            raise level_error("ending a delay", Promote.since_level)
         if status >= 400:
             raise RemoteError(status, body)
         if isinstance(command, Withdraw):

@@ -52,7 +52,7 @@ Positions = dict[int, int]
 
 
 class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request to read up to `limit` items from each partition, and the body of both RPCs.
+    """A request to read up to `limit` items from each partition, and the body of the RPC.
 
     With `dead`, the items are the dead letters after the cursor, ordered by partition and sequence
     number. Otherwise they are the oldest messages, or the newest if `newest` is set.
@@ -82,7 +82,7 @@ class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_plain(self) -> bool:
-        """True if a node of an older release can serve the request."""
+        """True for a first page without filters, which may omit an unreachable partition."""
         return not self.positions and self.wanted == EVERYTHING and not (self.text or self.tasks)
 
     def start(self, partition: int) -> int | None:
@@ -98,13 +98,11 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
     items: list[PeekedItem]
     more: bool
     position: int = 0
-    """The sequence number up to which the partition was searched. 0 from an older node."""
-    searched: bool = False
-    """False from an older node, which ignores the request's `text`."""
-    knows_keys: bool = False
-    """False from an older node, which ignores `Filter.key`."""
-    knows_history: bool = False
-    """False from an older node, which ignores the request's `tasks`."""
+    """The sequence number up to which the partition was searched."""
+    # A node of 0.4.0 discards the page of a filtered search unless these three are True.
+    searched: bool = True
+    knows_keys: bool = True
+    knows_history: bool = True
 
     def end(self, start: int) -> int:
         """Return where the partition's next page starts, given where this one did."""
@@ -112,8 +110,6 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
 
 
 SEARCH: Final = Method[PeekRequest, dict[int, Page]]("queue.search")
-PEEK: Final = Method[PeekRequest, dict[int, tuple[list[PeekedItem], bool]]]("queue.look")
-"""The RPC of older releases, which has no filters, and no cursor for messages."""
 
 
 def require_partitions(required: Iterable[int], read: Container[int]) -> None:
@@ -121,7 +117,7 @@ def require_partitions(required: Iterable[int], read: Container[int]) -> None:
     if missing := [partition for partition in required if partition not in read]:
         raise Unavailable(
             f"partition {missing[0]} cannot be searched: this node has no replica of it, and its "
-            "leader is unreachable or runs an older release. Retry later, or on another queue node",
+            "leader is unreachable. Retry later, or on another queue node",
             retry_after_ms=1_000,
         )
 
@@ -185,7 +181,6 @@ class Peeker:
 
     def start(self) -> None:
         SEARCH.serve(self._transport, lambda _, request: self._read_led(request))
-        PEEK.serve(self._transport, lambda _, request: self._read_for_older_node(request))
 
     async def peek(
         self, entry: QueueEntry, request: PeekRequest
@@ -234,35 +229,17 @@ class Peeker:
 
     async def _pages(self, entry: QueueEntry, request: PeekRequest) -> dict[int, Page]:
         partitions = self._partitions
-        responses, refused = await SEARCH.call_each(self._transport, partitions.leaders(), request)
+        responses, _ = await SEARCH.call_each(self._transport, partitions.leaders(), request)
         pages = {partition: page for part in responses.values() for partition, page in part.items()}
-        if request.text:
-            pages = {partition: page for partition, page in pages.items() if page.searched}
-        if request.wanted.key is not None:
-            pages = {partition: page for partition, page in pages.items() if page.knows_keys}
-        if request.tasks is not None:
-            pages = {partition: page for partition, page in pages.items() if page.knows_history}
-        if request.is_plain:
-            older, _ = await PEEK.call_each(self._transport, refused, request)
-            for part in older.values():
-                pages |= {partition: Page(*page) for partition, page in part.items()}
         pages |= await self._read_local(request, partitions.to_read(pages))
         if not request.is_plain:
             is_moved = request.wanted.source is not None
             layout = range(partitions.count) if is_moved else partitions.layout(entry)
             require_partitions([each for each in layout if request.start(each) is not None], pages)
-        for page in pages.values():  # An older node sends whole bodies.
-            page.items[:] = [_shortened(one, request.body_bytes_max) for one in page.items]
         return pages
 
     async def _read_led(self, request: PeekRequest) -> dict[int, Page]:
         return await self._read_local(request, self._partitions.led)
-
-    async def _read_for_older_node(
-        self, request: PeekRequest
-    ) -> dict[int, tuple[list[PeekedItem], bool]]:
-        pages = await self._read_led(request)
-        return {partition: (page.items, page.more) for partition, page in pages.items()}
 
     async def _read_local(self, request: PeekRequest, partitions: Iterable[int]) -> dict[int, Page]:
         """Read a page from each local partition, within one budget."""
@@ -285,7 +262,7 @@ class Peeker:
                 budget.share(len(starts) - position)
             page = await self._read_page(request, search, partition, start, budget)
             if page is not None:
-                pages[partition] = replace(page, searched=True, knows_keys=True, knows_history=True)
+                pages[partition] = page
         return pages
 
     async def _read_page(

@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from dss.base.errors import Conflict, NotFound, RemoteError
+from dss.base.errors import Conflict, RemoteError
 from dss.base.limits import BATCH_ITEMS_MAX, DELAY_MS_MAX
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
@@ -24,7 +24,6 @@ from dss.server.core.queues.commands import (
 )
 from dss.server.core.queues.flow import limited_target
 from dss.server.core.queues.records import DEAD_QUEUE
-from dss.server.engine.levels import is_too_new
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.admin.maintenance import Maintenance
 from dss.server.services.queues.registry import Registry
@@ -55,7 +54,6 @@ class RestoreRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     incarnation: Counter = 0
     messages: Annotated[list[SavedMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
     history: Annotated[list[SavedEntry], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
-    """An older node refuses this field, whereas it would deliver an entry of `messages`."""
 
 
 class RestoreStatus(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -119,14 +117,7 @@ class Restorer:
         entry = self._view.queues.get(queue)
         if entry is not None and entry.incarnation == request.incarnation:
             return entry
-        try:
-            entry = await self._registry.get_fresh(queue)
-        except NotFound:
-            # Report a low feature level first, because the client would create the queue next.
-            result = await self._partitions.submit(0, Restore(queue, 0, request.id))
-            if is_too_new(*result):
-                raise RemoteError(*result) from None
-            raise
+        entry = await self._registry.get_fresh(queue)
         if (request.messages or request.history) and entry.incarnation != request.incarnation:
             raise Conflict("queue_changed", f"queue {queue!r} was deleted and recreated")
         return entry

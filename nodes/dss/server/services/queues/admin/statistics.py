@@ -80,10 +80,6 @@ class Statistics:
         found: _ByPartition = {}
         for response in responses.values():
             found.update(response)
-        for part in found.values():
-            for stats in part.values():
-                if stats["ready"]:  # An older node reports only the age of the oldest message.
-                    stats.setdefault("oldest_ready_age_ms", stats.get("oldest_age_ms", 0))
         return found, list(responses)
 
     def _read(self, partitions: Iterable[int], names: Sequence[str]) -> _ByPartition:
@@ -104,22 +100,18 @@ class Statistics:
                         stats[age] = max(0, self._partitions.log_ms(partition) - since_ms)
         return found
 
-    async def figures(self, figure: str, names: Sequence[str]) -> dict[str, int]:
-        """Return one statistic of many queues, at a fraction of the cost of `collect`.
+    async def figures(self, figure: str) -> dict[str, int]:
+        """Return one statistic of all queues, at a fraction of the cost of `collect`.
 
         `figure` is `ready`, `dead` or `oldest_ready_age_ms`. A queue without it is omitted.
         """
         partitions = self._partitions
-        responses, refused = await FIGURES.call_each(self._transport, partitions.leaders(), figure)
+        responses, _ = await FIGURES.call_each(self._transport, partitions.leaders(), figure)
         found: _Figures = {}
         for response in responses.values():
             found.update(response)
         local = partitions.to_read(found)
         found |= await self._read_figures(figure, local)
-        if len(found) < partitions.known and any(map(self._transport.peer, refused)):
-            # A node of an older release leads a partition of which this node has no replica.
-            stats = await self.collect(names)
-            return {name: stats[name][figure] for name in names if stats[name].get(figure)}
         totals: dict[str, int] = {}
         for part in found.values():
             for name, value in part.items():
@@ -152,7 +144,7 @@ def _figure(queue: Queue, figure: str, log_ms: int) -> int | None:
 
 
 def _sum(parts: list[Stats]) -> Stats:
-    total = dict.fromkeys(_SUMMED, 0)  # An older node omits some counters.
+    total = dict.fromkeys(_SUMMED, 0)
     for part in parts:
         for name, value in part.items():
             if name in _AGES or name == "pause_left_ms":

@@ -201,8 +201,8 @@ class ConsumerView(msgspec.Struct):
     """The time since the consumer began to use the queue, in ms."""
     process: str | None = None
     """The `host:pid` from the SDK or the header `DSS-Client-Process`, or null."""
-    working: bool | None = None
-    """True if the consumer holds a lease. Null if a node of an older release serves it."""
+    working: bool = False
+    """True if the consumer holds a lease."""
 
 
 class ConsumerList(msgspec.Struct):
@@ -213,7 +213,7 @@ class ConsumerList(msgspec.Struct):
     total: int
     """The number of consumers, including those beyond the limit."""
     missing_nodes: list[str]
-    """The queue nodes whose consumers are unknown, because they are down or run an older release.
+    """The queue nodes whose consumers are unknown, because they do not respond.
     """
 
 

@@ -26,7 +26,7 @@ from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX
 from dss.base.tasks import TaskSet
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
-from dss.server.core.queues.commands import Delivered, Receive
+from dss.server.core.queues.commands import Delivered, Receive, Release
 from dss.server.services.admission.memory import LIGHT_BYTES, TransferMemory
 from dss.server.services.queues.payloads import PayloadLoader, is_complete
 from dss.server.services.queues.polls import Polls
@@ -43,7 +43,7 @@ from dss.server.services.queues.receive.receipt_secrets import receipt_secrets
 from dss.server.services.queues.receive.unknown_tasks import UnknownTasks
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.services.queues.scheduler import Scheduler
-from dss.server.services.queues.types import Leased, expand_batches, unknown_queue
+from dss.server.services.queues.types import Leased, unknown_queue
 from dss.server.transport.ports import Peer, Reply, Transport
 from dss.server.transport.rpc import Method, stall_timeout
 
@@ -93,17 +93,15 @@ class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
     visibility_ms: int | None
     interested: bool
     bytes_max: int = RECEIVE_BYTES_MAX
-    """The response size that the client's link and its node can take. Older releases ignore it."""
+    """The response size that the client's link and its node can take."""
     above: Rank | None = None
-    """If set, lease nothing unless a message has a higher rank. Older releases ignore it."""
-    with_secret: bool = False
-    """True if the receipts may contain a secret. A node of an older release does not set this. It
-    builds receipts from delivery counts, so a secret would leave its clients unable to ack.
-    """
+    """If set, lease nothing unless a message has a higher rank."""
+    with_secret: bool = True
+    """Always True. A node of 0.4.0 would otherwise issue receipts that can be guessed."""
     provisional: bool = False
-    """See `Receive.provisional`. Older releases ignore it."""
-    timeout_ms: int = 5_000
-    """How long the calling node waits. The default is the timeout of older releases."""
+    """See `Receive.provisional`."""
+    timeout_ms: int = CALL_TIMEOUT_MS
+    """How long the calling node waits."""
     offered: tuple[int, frozenset[int]] | None = None
     """A partition, and the deferred tasks to lease from it (unknown_tasks.py)."""
 
@@ -264,7 +262,7 @@ class Receiver:
         for partition, share in shares:
             mean_size = self._partitions.machines[partition].mean_size(queue)
             self._budget.charge(max(mean_size, min(bytes_max, share * mean_size)))
-            mark, secret = getrandbits(62), next(self._secrets) if request.with_secret else 0
+            mark, secret = getrandbits(62), next(self._secrets)
             command = Receive(
                 queue, share, request.visibility_ms, bytes_max, mark, secret, request.provisional
             )
@@ -350,7 +348,8 @@ class Receiver:
         """
         for delay_s in RELEASE_BACKOFF_S:
             await asyncio.sleep(delay_s)
-            status, _ = await self._partitions.release(partition, queue, deliveries, unstarted=True)
+            release = Release(queue, deliveries, unstarted=True)
+            status, _ = await self._partitions.submit(partition, release)
             if status not in (429, 503, 504):
                 return
 
@@ -433,14 +432,14 @@ class Receiver:
         window = self._peer_windows.get(node, RECEIVE_BYTES_MAX)
         try:
             bytes_max = min(request.bytes_max, window, self._budget.allowance())
-            limited = replace(request, bytes_max=bytes_max, timeout_ms=CALL_TIMEOUT_MS)
+            limited = replace(request, bytes_max=bytes_max)
             call = RECEIVE.send(self._transport, node, limited)
-            response = await self._await_or_release(request.queue, call, _decode_response)
+            response = await self._await_or_release(request.queue, call, RECEIVE.response.decode)
         except DssError as error:
             log.debug("receive from %s: %s", node, error.message)
             return None
         self._budget.charge(len(response))
-        leased = _decode_response(response)
+        leased = RECEIVE.response.decode(response)
         duration_s = asyncio.get_running_loop().time() - requested_s
         self._renew_if_late(request, leased, duration_s)
         if GROWTH * len(response) >= window:  # A much smaller response does not measure the link.
@@ -534,10 +533,6 @@ class Receiver:
         asyncio.gather(*(future for _, future in pending)).add_done_callback(done)
 
 
-def _decode_response(body: bytes) -> list[Leased]:
-    return expand_batches(RECEIVE.response.decode(body))
-
-
 def _merge_leased(partitions: list[int], results: list[Result]) -> list[Leased]:
     """Combine the messages that several partitions leased, skipping the results that are errors.
 
@@ -555,7 +550,5 @@ def _leased_from(partition: int, result: Result) -> list[Leased]:
     if status >= 400 or not body:
         return []
     if not isinstance(body[0], Delivered):  # The result was decoded from a peer's response.
-        return expand_batches(
-            map(Leased, repeat(partition), msgspec.convert(body, list[Delivered]))
-        )
+        body = msgspec.convert(body, list[Delivered])
     return list(map(Leased, repeat(partition), body))

@@ -6,31 +6,28 @@ was already settled, so all of these operations are safe to retry.
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final
 
-from msgspec.structs import replace
+from msgspec import Struct
 
-from dss.base.levels import HISTORY_LEVEL
 from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, NAME_BYTES_MAX, VISIBILITY_MS_MAX
 from dss.server.common.internal_limits import CONSUMERS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
     Ack,
-    AckRanges,
     AckReceiptRanges,
     Extend,
     Fail,
     Nack,
     Reject,
+    Release,
     Settled,
 )
 from dss.server.core.queues.endings import ACK_OUTCOMES, ACKNOWLEDGED, Ending
 from dss.server.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
 from dss.server.core.queues.reports import FailureReport
-from dss.server.core.queues.settlements import AnyAck
-from dss.server.engine.levels import is_too_new
 from dss.server.services.queues.receive.consumers import Client
 from dss.server.services.queues.registry import Registry
 from dss.server.services.queues.replicas.partitions import Partitions, gather_results
@@ -110,53 +107,32 @@ class Settlements:
         """Acknowledge messages, which deletes them or moves them to the queue's history.
 
         Args:
-            ending: from `ending_of`. A partition below feature level 7 does not get it.
+            ending: from `ending_of`.
             immediate: False if the consumer does not wait for the response. The ack may then be
                 delayed briefly, to share the next log write. A queue that is ordered or has a
                 concurrency limit never delays an ack, because other messages wait for it.
         """
         if unstarted:
-            outcomes = await self._settle(
-                queue, receipts, partial(self._ack_unstarted, queue, ending)
+            outcomes = await self._submit(
+                queue, receipts, lambda deliveries: Ack(queue, deliveries, True, ending)
             )
             self._counts[queue].acked += count_succeeded(outcomes)
             return outcomes
-        submit = self._scheduler.propose_ack if ending is None else partial(self._ack_as, ending)
         settings = (await self._registry.get(queue)).settings
         slots = len(receipts) if settings.limits_concurrency else 0
         piggyback = not (immediate or settings.ordered or slots)
-        ranged = self._range_ack(queue, receipts)
+        ranged = self._range_ack(queue, receipts, ending)
         outcomes = await self._settle(
             queue,
             receipts,
-            lambda p, deliveries: submit(p, ranged[1] if ranged else Ack(queue, deliveries), slots),
+            lambda partition, deliveries: self._scheduler.propose_ack(
+                partition, ranged[1] if ranged else Ack(queue, deliveries, ending=ending), slots
+            ),
             piggyback,
             (ranged[0], ()) if ranged else None,
         )
         self._counts[queue].acked += count_succeeded(outcomes)
         return outcomes
-
-    def _ack_as(
-        self, ending: Ending, partition: int, plain: AnyAck, slots: int
-    ) -> Awaitable[Result]:
-        """Propose an ack with its `ending`, or without it below feature level 7."""
-        partitions = self._partitions
-        if isinstance(plain, AckRanges) or not partitions.may_have_level(partition, HISTORY_LEVEL):
-            return self._scheduler.propose_ack(partition, plain, slots)
-        command = replace(plain, ending=ending)
-        if partition in partitions.machines:
-            return self._scheduler.propose_ack(partition, command, slots)
-        return partitions.submit_with_fallback(partition, command, plain)
-
-    async def _ack_unstarted(
-        self, queue: str, ending: Ending | None, partition: int, deliveries: Deliveries
-    ) -> Result:
-        partitions = self._partitions
-        if ending is not None and partitions.may_have_level(partition, HISTORY_LEVEL):
-            result = await partitions.submit(partition, Ack(queue, deliveries, True, ending))
-            if not is_too_new(*result):
-                return result
-        return await partitions.submit_with_hints(partition, Ack(queue, deliveries), unstarted=True)
 
     def ending_of(
         self,
@@ -175,19 +151,16 @@ class Settlements:
         return Ending(code, reason, report or _identity(client.name, client.process, client.host))
 
     def _range_ack(
-        self, queue: str, receipts: Sequence[str]
-    ) -> tuple[int, AckRanges | AckReceiptRanges] | None:
+        self, queue: str, receipts: Sequence[str], ending: Ending | None
+    ) -> tuple[int, AckReceiptRanges] | None:
         """Return (partition, one compact command that acknowledges all `receipts`), if possible."""
         found = receipt_ranges(receipts) if len(receipts) >= COMPACT_BATCH_ITEMS_MIN else None
         if found is None:
             return None
         partition, ranges = found
-        if self._partitions.supports(partition, AckReceiptRanges):
-            return partition, AckReceiptRanges(queue, ranges)
-        runs = tuple((first, count) for first, count, number in ranges if number == 1)
-        if len(runs) == len(ranges) and self._partitions.supports(partition, AckRanges):
-            return partition, AckRanges(queue, runs)
-        return None
+        if partition not in self._partitions.machines:
+            return None
+        return partition, AckReceiptRanges(queue, ranges, ending=ending)
 
     async def nack(
         self,
@@ -201,17 +174,14 @@ class Settlements:
 
         A message that has no attempts left is dead-lettered instead.
         """
-        plain = delay_ms <= VISIBILITY_MS_MAX
         reason, report = self._limit_failure(reason, report)
 
-        async def fail(partition: int, deliveries: Deliveries) -> Result:
-            older = Nack(queue, deliveries, delay_ms) if plain else None
-            if older is not None and not reason and report is None:
-                return await self._partitions.submit(partition, older)
-            newer = Fail(queue, deliveries, delay_ms, reason, report)
-            return await self._partitions.submit_with_fallback(partition, newer, older)
+        def fail(deliveries: Deliveries) -> Nack | Fail:
+            if delay_ms <= VISIBILITY_MS_MAX and not reason and report is None:
+                return Nack(queue, deliveries, delay_ms)
+            return Fail(queue, deliveries, delay_ms, reason, report)
 
-        outcomes = await self._settle(queue, receipts, fail)
+        outcomes = await self._submit(queue, receipts, fail)
         self._counts[queue].nacked += count_succeeded(outcomes)
         return outcomes
 
@@ -228,8 +198,7 @@ class Settlements:
         outcomes = await self._submit(
             queue,
             receipts,
-            lambda deliveries: Reject(queue, deliveries, reason, report),
-            unstarted=unstarted,
+            lambda deliveries: Reject(queue, deliveries, reason, report, unstarted=unstarted),
         )
         self._counts[queue].rejected += count_succeeded(outcomes)
         return outcomes
@@ -256,13 +225,18 @@ class Settlements:
     ) -> list[Outcome]:
         """Make unprocessed messages visible after `delay_ms`, without counting an attempt."""
         reason = reason and self._limit_reason(reason)
-        release = partial(
-            self._partitions.release, unstarted=unstarted, snoozed=snoozed, reason=reason
-        )
-        outcomes = await self._settle(
+        outcomes = await self._submit(
             queue,
             receipts,
-            lambda p, deliveries: release(p, queue, deliveries, delay_ms, interrupted),
+            lambda deliveries: Release(
+                queue,
+                deliveries,
+                delay_ms,
+                interrupted,
+                unstarted=unstarted,
+                snoozed=snoozed,
+                reason=reason,
+            ),
         )
         self._counts[queue].released += count_succeeded(outcomes)
         return outcomes
@@ -281,22 +255,19 @@ class Settlements:
         outcomes = await self._submit(
             queue,
             receipts,
-            lambda deliveries: Extend(queue, deliveries, visibility_ms, started, final_delivery),
-            draining=draining,
+            lambda deliveries: Extend(
+                queue, deliveries, visibility_ms, started, final_delivery, draining=draining
+            ),
         )
         self._counts[queue].extended += count_succeeded(outcomes)
         return outcomes
 
     async def _submit(
-        self,
-        queue: str,
-        receipts: Sequence[str],
-        command: Callable[[Deliveries], Extend | Reject],
-        **hints: bool,
+        self, queue: str, receipts: Sequence[str], command: Callable[[Deliveries], Struct]
     ) -> list[Outcome]:
-        submit = self._partitions.submit_with_hints
+        submit = self._partitions.submit
         return await self._settle(
-            queue, receipts, lambda p, deliveries: submit(p, command(deliveries), **hints)
+            queue, receipts, lambda partition, deliveries: submit(partition, command(deliveries))
         )
 
     async def _settle(

@@ -92,7 +92,6 @@ class _Entry(NamedTuple):
     arrived_s: float
     size: int
     outbox: OutboxLag | None
-    """This is not in `heartbeat`, because an older peer would refuse that."""
 
     def state(self, now_s: float) -> str:
         heartbeat, client, silent_s = self.heartbeat, self.consumer.client, now_s - self.arrived_s

@@ -13,14 +13,12 @@ class Census:
 
     Attributes:
         filled: the replicas that are not empty, as of the last `update`.
-        without_files: the replicas whose feature level has no payload files.
     """
 
     def __init__(self, consensus: Consensus, partitions: Partitions) -> None:
         self._consensus = consensus
         self._partitions = partitions
         self.filled: dict[QueueMachine, None] = {}
-        self.without_files: set[QueueMachine] = set()
         self._machines: list[QueueMachine] = []
         self._overhead_bytes: dict[QueueMachine, int] = {}
         self._changed: dict[QueueMachine, None] = {}
@@ -33,8 +31,8 @@ class Census:
 
     @property
     def has_buffers(self) -> bool:
-        """True if any replica keeps its payloads in a buffer that can spill to files."""
-        return len(self.without_files) < len(self._machines)
+        """True if this node has a replica, and therefore a buffer for payloads."""
+        return bool(self._machines)
 
     def update(self) -> None:
         """Bring the totals up to date."""
@@ -47,10 +45,6 @@ class Census:
                 self.filled.pop(machine, None)
             else:
                 self.filled[machine] = None
-            if machine.can_spill:
-                self.without_files.discard(machine)
-            else:
-                self.without_files.add(machine)
         self._used |= self._changed
         self._changed.clear()
 
@@ -69,6 +63,5 @@ class Census:
                 self._consensus.on_applied(partition_group(machine.partition), mark_changed)
         self._machines = machines
         self._overhead_bytes, self.filled, self._used = {}, {}, {}
-        self.without_files = set()
         self._changed.clear()
         self._changed.update(dict.fromkeys(machines))

@@ -4,7 +4,6 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from dss.base.errors import Indeterminate, Unavailable
 from dss.base.ids import partition_group
 from dss.base.tasks import PeriodicTimer
 from dss.server.engine.ports import Consensus
@@ -86,13 +85,10 @@ class LeaderBalancer:
         """
         if probe.cancelled():
             return
-        # An older release refuses the probe, which shows that it is alive.
-        refusal = probe.exception()
-        reachable = decode_reachable(probe.result()) if refusal is None else dict.fromkeys(voters)
+        failed = probe.exception() is not None
+        reachable = {} if failed else decode_reachable(probe.result())
         others = [voter for voter in voters if voter not in (self._me, node, *reachable)]
-        if isinstance(refusal, Indeterminate | Unavailable) or any(
-            self._transport.peer(other) is not None for other in others
-        ):
+        if failed or any(self._transport.peer(other) is not None for other in others):
             self._transferred_s.pop(partition, None)
         elif partition in self._partitions.led:
             self._consensus.transfer(partition_group(partition), node)

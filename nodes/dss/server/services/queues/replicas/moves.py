@@ -213,12 +213,9 @@ class Moves:
         voters = self._partitions.members(partition).voters
         candidates = [member.node_id for member in self.desired(partition) if member in voters]
         for node in candidates:
-            try:
+            with contextlib.suppress(DssError):
                 if await REACH.call(self._transport, node, [self._me], REACH_TIMEOUT_MS):
                     return node
-            except DssError as error:
-                if not isinstance(error, Indeterminate | Unavailable):
-                    return node  # An older release refuses the probe, which shows that it is alive.
         if candidates:
             raise Unavailable(f"{', '.join(candidates)} cannot be reached, or cannot lead")
         return None

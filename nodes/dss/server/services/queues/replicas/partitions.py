@@ -10,23 +10,17 @@ import msgspec
 
 from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
-from dss.base.levels import KEY_CONTROL_LEVEL
 from dss.base.slots import point
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
-    AckRanges,
-    AckReceiptRanges,
     Delivered,
-    Nack,
-    Release,
 )
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.unix_clock import UnixClock
 from dss.server.core.queues.views import STATES
 from dss.server.core.raft.messages import Configuration
-from dss.server.engine.levels import is_too_new
 from dss.server.engine.ports import Consensus, Seeds
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.replicas.bootstrap import Bootstrap
@@ -307,7 +301,7 @@ class Partitions:
         return self._now_ms() + offset_ms
 
     def unix_clock(self, machine: QueueMachine) -> UnixClock:
-        """Return a replica's clock. Below feature level 7, it knows no outages."""
+        """Return a replica's clock, or one without outages if it has recorded no offset yet."""
         if machine.unix_clock.offsets:
             return machine.unix_clock
         return UnixClock([(0, self._consensus.unix_ms() - self.log_ms(machine.partition), 0)])
@@ -349,61 +343,6 @@ class Partitions:
             and bool(self._view.table)
             and self._me not in self._view.table[partition].nodes
         )
-
-    async def release(
-        self,
-        partition: int,
-        queue: str,
-        deliveries: tuple[tuple[int, int], ...],
-        delay_ms: int = 0,
-        interrupted: bool = False,
-        **hints: object,
-    ) -> Result:
-        """Make leased, unprocessed messages visible again, without counting a delivery attempt.
-
-        If a replica runs a DSS version without this command (below feature level 3), nack the
-        messages instead. A nack does count as an attempt. A delay has no such fallback.
-        """
-        newer = Release(queue, deliveries, delay_ms, interrupted)
-        result = await self.submit_with_hints(partition, newer, **hints)
-        if not delay_ms and is_too_new(*result):
-            result = await self.submit(partition, Nack(queue, deliveries))
-        return result
-
-    def submit_with_hints(
-        self, partition: int, command: msgspec.Struct, **hints: object
-    ) -> Awaitable[Result]:
-        """Submit a settlement with further fields of feature level 6, or below it without them."""
-        if any(hints.values()) and self.may_have_level(partition, KEY_CONTROL_LEVEL):
-            hinted = msgspec.structs.replace(command, **hints)
-            return self.submit_with_fallback(partition, hinted, command)
-        return self.submit(partition, command)
-
-    def may_have_level(self, partition: int, level: int) -> bool:
-        """Return False if the partition is known to be below a feature level."""
-        if partition in self.machines:
-            return self.machines[partition].level >= level
-        peers = map(self._transport.peer, self._view.table[partition].nodes)
-        return all(peer is None or peer.feature_level >= level for peer in peers)
-
-    async def submit_with_fallback(
-        self, partition: int, newer: msgspec.Struct, older: msgspec.Struct | None
-    ) -> Result:
-        """Submit the command `newer`. If the partition rejects it as too new, submit `older`.
-
-        That happens while some of the partition's replicas run an older release.
-        """
-        result = await self.submit(partition, newer)
-        if older is not None and is_too_new(*result):
-            result = await self.submit(partition, older)
-        return result
-
-    def supports(self, partition: int, kind: type[AckRanges | AckReceiptRanges]) -> bool:
-        """Return True if all replicas of `partition` support a kind of batch command.
-
-        The result is False if this node has no replica of the partition.
-        """
-        return partition in self.machines and self.machines[partition].level >= kind.since_level
 
     def reachable_peers(self, partition: int) -> list[str]:
         """Return the other reachable queue nodes, with the partition's assigned replicas first."""

@@ -13,7 +13,6 @@ from dss.server.core.raft.progress import SNAPSHOT
 from dss.server.core.ring.placement import partition_point
 from dss.server.core.ring.ring import fraction
 from dss.server.engine.ports import Consensus
-from dss.server.services.metadata.calls import LED
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.replicas.moves import Moves
 from dss.server.services.queues.replicas.partitions import Partitions
@@ -34,7 +33,7 @@ class ReplicaMove(msgspec.Struct):
     """
     progress: float | None
     """About what fraction of the partition's data the target has, from 0 to 1. Null if the target
-    does not respond or runs an older release.
+    does not respond.
     """
 
 
@@ -106,15 +105,11 @@ class Placement:
 
     async def detailed(self) -> list[PartitionView]:
         """Return all partitions as their leaders report them, with positions and moves."""
-        transport, nodes = self._transport, self._partitions.leaders()
-        responses, refused = await PLACEMENT.call_each(transport, nodes, None)
-        older, _ = await LED.call_each(transport, refused, b"", PLACEMENT.timeout_ms)
-        leaders = {each: node for node, led in older.items() for each in led}
+        responses, _ = await PLACEMENT.call_each(self._transport, self._partitions.leaders(), None)
         parts = [*responses.values(), await self._led()]
         reported = {row.partition: row for part in parts for row in part}
         rows = [reported.get(row.partition, row) for row in self.local()]
         for row in rows:
-            row.leader = leaders.get(row.partition, row.leader)
             row.position = fraction(partition_point(row.partition))
         return rows
 

@@ -18,7 +18,6 @@ from itertools import islice
 from typing import Final
 
 from dss.base.errors import ConfigProblem
-from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import TaskSet, supervised
 from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.machine import Result
@@ -118,7 +117,7 @@ def is_deleted(state: State, queues: dict[str, QueueEntry], name: str, incarnati
     """Return True if the metadata shows that a queue was deleted. `queues` indexes `state`."""
     if name in queues and queues[name].incarnation == incarnation:
         return False
-    if state.deletions is None:  # Below feature level 6, the version is the only evidence.
+    if state.deletions is None:  # Metadata without an installation id records no deletions.
         return bool(state.table) and incarnation <= state.version
     return incarnation in state.deletions
 
@@ -139,14 +138,13 @@ def reconcile_commands(
             yield Drop(name, incarnation)
     for name, entry in queues.items():
         if here.get(name, (0, 0)) < (entry.incarnation, entry.version):
-            yield configure(entry, drops if machine.level >= INSTALLATION_LEVEL else None)
+            yield configure(entry, drops)
 
 
 def submit_configure(
     partitions: Partitions, partition: int, entry: QueueEntry
 ) -> asyncio.Future[Result]:
-    drops = 0 if partitions.may_have_level(partition, INSTALLATION_LEVEL) else None
-    return partitions.submit(partition, configure(entry, drops))
+    return partitions.submit(partition, configure(entry))
 
 
 def configure(entry: QueueEntry, drops: int | None = 0) -> Configure:

@@ -20,7 +20,6 @@ from typing import Any, Final
 
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import GroupId, group_partition
-from dss.base.levels import FULL_DISK_LEVEL
 from dss.base.limits import MIB
 from dss.server.common.internal_limits import NODE_OVERDRAFT_DIVISOR, NODE_SMALL_QUEUE_DIVISOR
 from dss.server.core.machine import Result
@@ -107,10 +106,7 @@ class Admission:
         ids = (voter.node_id for voter in members.voters if voter.node_id not in self.left_behind)
         reports = filter(None, map(self._capacity.of, ids))
         count = sum(not self._lacks(report, "disk", queue, added) for report in reports)
-        level = (
-            self._partitions.machines[partition].level if partition in self._partitions.led else 0
-        )
-        return level >= FULL_DISK_LEVEL and 2 * count > len(members.voters)
+        return partition in self._partitions.led and 2 * count > len(members.voters)
 
     def _check_redrive(self, group: int, command: Redrive) -> Result | None:
         """Refuse a redrive into a fair queue on a full node, because its keys need new memory."""

@@ -1,16 +1,14 @@
 """Keeps a `unique_id` from merging `Worker` or Django tasks that have different names.
 
 A partition knows only the hash of an id, so the node that proposes a send combines the id with the
-task's name. Nodes of older releases store the plain id. A task therefore keeps its plain id where
-it must meet one of their messages: while the same task waits with it, and below feature level 7
-unless another task does.
+task's name. Releases before 0.4.0 stored the plain id, so a task keeps its plain id while the same
+task still waits with it.
 """
 
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from dss.base.levels import HISTORY_LEVEL
 from dss.base.task_formats import scoped_unique_id
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import MessageWithOptions, decode_payload
@@ -28,7 +26,6 @@ class UniqueTasks:
     async def scoped(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
         """Return `messages` with the ids to store. The queue must have one partition."""
         [partition] = entry.layout
-        has_older_nodes = not self._partitions.may_have_level(partition, HISTORY_LEVEL)
         holders: dict[str, str | None] = {}
         """The name of the task that waits with each plain id, or None if no message does."""
         result = list(messages)
@@ -37,23 +34,17 @@ class UniqueTasks:
                 continue
             if item.message.base64 or (name := worker_task_name(item.message.body)) is None:
                 continue
-            plain, scoped = item.unique_id, scoped_unique_id(name, item.unique_id)
+            plain = item.unique_id
             if plain not in holders:
                 holders[plain] = await self._waiting_task(entry.name, partition, plain)
-            is_free = holders[plain] is None
-            if has_older_nodes and is_free and not self._waiting(entry.name, partition, scoped):
-                holders[plain] = name
             if holders[plain] != name:
-                result[position] = replace(item, unique_id=scoped)
+                result[position] = replace(item, unique_id=scoped_unique_id(name, plain))
         return result
-
-    def _waiting(self, queue: str, partition: int, unique_id: str) -> int | None:
-        machine = self._partitions.machines.get(partition)
-        return None if machine is None else machine.waiting_with(queue, unique_id)
 
     async def _waiting_task(self, queue: str, partition: int, unique_id: str) -> str | None:
         """Return the name of the task that waits with an id, "" for another message, or None."""
-        if (sequence := self._waiting(queue, partition, unique_id)) is None:
+        machine = self._partitions.machines.get(partition)
+        if machine is None or (sequence := machine.waiting_with(queue, unique_id)) is None:
             return None
         payload = (await self._payloads.read(partition, [sequence])).get(sequence)
         return (payload and worker_task_name(decode_payload(payload).body)) or ""

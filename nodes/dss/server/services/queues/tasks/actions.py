@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from dss.base.errors import Conflict, DssError, RemoteError
 from dss.base.heartbeats import SNOOZED_HEADER, DeliveryId
-from dss.base.levels import HISTORY_LEVEL
 from dss.base.task_formats import AGE_LIMIT_REASON, LARGE_VALUE_START, RERUN_HEADER
 from dss.base.tasks import TaskSet
 from dss.server.core.metadata.commands import QueueEntry
@@ -18,7 +17,6 @@ from dss.server.core.queues.commands import (
     Cancel,
     Message,
     MessageWithOptions,
-    Withdraw,
     Withdrawn,
 )
 from dss.server.core.queues.endings import CANCELLED
@@ -191,14 +189,8 @@ class Actions:
         return situation
 
     async def _cancel_message(self, queue: str, item: PeekedItem, leased: bool) -> Withdrawn:
-        """Below feature level 7, withdraw the message instead, which a lease prevents."""
-        partitions = self._partitions
-        older = Withdraw(queue, (item.sequence,))
-        if partitions.may_have_level(item.partition, HISTORY_LEVEL):
-            newer = Cancel(queue, item.sequence, leased)
-            status, body = await partitions.submit_with_fallback(item.partition, newer, older)
-        else:
-            status, body = await partitions.submit(item.partition, older)
+        command = Cancel(queue, item.sequence, leased)
+        status, body = await self._partitions.submit(item.partition, command)
         if status >= 400:
             raise RemoteError(status, body)
         return as_kind(Withdrawn, body)

@@ -118,8 +118,8 @@ class Lookups:
         stored = await self._read(queue, partition, sequence)
         if stored is None or stored == Stored():
             raise Unavailable(
-                f"the task cannot be looked up: the leader of partition {partition} is unreachable "
-                "or runs an older release. Retry later",
+                f"the task cannot be looked up: the leader of partition {partition} is unreachable."
+                " Retry later",
                 retry_after_ms=500,
             )
         return stored

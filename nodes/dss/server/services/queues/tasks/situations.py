@@ -207,7 +207,7 @@ class Situations:
     def _add_attempts(self, situation: Situation, attempts: Attempts) -> None:
         """Refine the state of a message that has left its queue without an outcome."""
         for worker in attempts.workers:
-            # An older Celery worker, or one below feature level 7, does not mark an early ack.
+            # Releases before 0.4.0 did not mark an early ack.
             acks_early = worker.heartbeat is not None and worker.heartbeat.framework == "celery"
             for attempt in worker.running:
                 if attempt.id == situation.id and (acks_early or situation.outcome != ACKNOWLEDGED):

@@ -133,18 +133,6 @@ def test_release__over_http_and_the_stream() -> None:
     run_with_queue_servers(scenario)
 
 
-def test_release_below_level_3__requeues_at_once_and_counts_an_attempt() -> None:
-    async def scenario(setting: Setting) -> None:
-        await setting.services[0].put("q", QueueSettings(visibility_ms=LONG_MS))
-        await setting.services[0].send("q", [Message(b"1")])
-        _, body = await setting.post("q/receive", {})
-        receipt = body["messages"][0]["receipt"]
-        assert await setting.post("q/release", {"receipt": receipt}) == (200, {})
-        assert await next_one(setting) == (b"1", 2, 2)
-
-    run_with_queue_servers(scenario, level=2)
-
-
 @pytest.mark.parametrize("late", [False, True])
 def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
     late: bool, monkeypatch: pytest.MonkeyPatch

@@ -2,7 +2,6 @@
 
 from itertools import islice
 
-import msgspec
 import pytest
 
 from dss.base.ids import partition_group
@@ -10,7 +9,6 @@ from dss.client import connect
 from dss.server.api.queues.stream import PATH
 from dss.server.core.queues.receipts import SECRET_MIN, parse_id, parse_receipt
 from dss.server.services.queues.receive.receipt_secrets import receipt_secrets
-from dss.server.services.queues.receive.receiver import RECEIVE
 from helpers.clients.raw_stream import RawStream
 from helpers.in_process.queue_servers import run_with_queue_servers
 
@@ -71,20 +69,7 @@ def test_client_that_does_not_read_secrets__gets_whole_receipts():
     run_with_queue_servers(scenario)
 
 
-def test_receive_forwarded_by_an_older_node__gets_a_receipt_that_the_node_can_build():
-    async def scenario(setting):
-        leader = setting.world.groups[await fill(setting, 1)].leader
-        caller = setting.world.nodes["queue-2" if leader == "queue-1" else "queue-1"]
-        request = msgspec.msgpack.encode(("q", 1, None, False))
-        response = await caller.transport.call(leader, RECEIVE.name, request, 1_000)
-        [(partition, (sequence, deliveries, *_))] = msgspec.msgpack.decode(response)
-        receipt = f"{partition}-{sequence}-{deliveries}"
-        assert await setting.post("q/ack", {"receipt": receipt}) == (200, {})
-
-    run_with_queue_servers(scenario)
-
-
-def test_receipts__survive_the_rise_to_level_4_and_a_leader_change(monkeypatch):
+def test_receipts__survive_a_leader_change(monkeypatch):
     async def scenario(setting):
         world, acks = setting.world, []
         number = await fill(setting, 60)
@@ -97,19 +82,11 @@ def test_receipts__survive_the_rise_to_level_4_and_a_leader_change(monkeypatch):
         monkeypatch.setattr(world, "apply", record)
         async with connect(setting.urls) as client:
             queue = client.queue("q")
-            old = await queue.receive(40)
-            assert [one.receipt for one in old] == [f"{one.id}-1" for one in old]
-            await queue.ack(*old[:20])
-            # A partition at level 3 must not get the newer command, whatever a client sends.
-            results = await queue.ack(*[f"{one.id}-{SECRET_MIN}" for one in old[20:]], check=False)
-            assert not any(one.ok for one in results)
-            for machine in group.machines.values():
-                machine.set_level(group.index, world.now_ms(), 4)
-            new = await queue.receive(20)
-            assert all(parse_receipt(one.receipt)[2] >= SECRET_MIN for one in new)
+            leased = await queue.receive(60)
+            assert all(parse_receipt(one.receipt)[2] >= SECRET_MIN for one in leased)
             world.lead(number, next(name for name in group.machines if name != group.leader))
-            await queue.ack(*old[20:], *new)
-        assert acks == ["AckRanges", "Ack", "AckReceiptRanges"]
+            await queue.ack(*leased)
+        assert acks == ["AckReceiptRanges"]
         assert [machine.length("q") for machine in group.machines.values()] == [0, 0, 0]
 
-    run_with_queue_servers(scenario, level=3)
+    run_with_queue_servers(scenario)

@@ -679,33 +679,6 @@ def test_refusals__name_the_cause_and_change_nothing() -> None:
     run_with_filled_queue(scenario)
 
 
-def test_node_of_an_older_release__gets_nothing_before_it_is_upgraded() -> None:
-    async def scenario(world: World) -> None:
-        node = world.nodes["queue-4"]
-        node.transport.me = msgspec.structs.replace(node.transport.me, feature_level=2)
-        assert "upgrade it first" in await refused(
-            admin(world).add("queue-4", dry_run=False), Conflict, "feature_level"
-        )
-        node = await world.restart("queue-3", new_disk="new")
-        node.transport.me = msgspec.structs.replace(node.transport.me, feature_level=2)
-        await refused(admin(world).replace("queue-3"), Conflict, "feature_level")
-        assert not world.nodes["lock-1"].consensus.machine(META_GROUP).bootstrapped
-
-    run_with_filled_queue(scenario)
-
-
-def test_partitions_below_the_feature_level__refused() -> None:
-    async def scenario(world: World) -> None:
-        node = world.nodes["queue-4"]
-        node.transport.me = msgspec.structs.replace(node.transport.me, feature_level=3)
-        assert "upgrade all queue nodes first" in await refused(
-            admin(world).add("queue-4", dry_run=False), Conflict, "feature_level"
-        )
-        assert "queue-4" not in replica_counts(world)
-
-    run_with_filled_queue(scenario, level=2)
-
-
 def test_spare_node_with_another_disk__a_dry_run_replaces_nothing() -> None:
     async def scenario(world: World) -> None:
         await world.restart("queue-4", new_disk="new")

@@ -71,8 +71,7 @@ def receipts(leased):
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize("level", [3, 4], ids=["level 3", "level 4 with stalled spills"])
-def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_remedy(level):
+def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_remedy():
     async def scenario(world, services):
         count, refusal = await fill(services[0])
         assert 15 < count < 40, "128 MiB leave 40 MiB for messages and a copy of one partition"
@@ -87,7 +86,7 @@ def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_r
         for service in services:
             assert (await send(service, "jobs", LARGE)).status == 429
 
-    run_with_limit(scenario, level=level)
+    run_with_limit(scenario)
 
 
 @pytest.mark.slow
@@ -101,7 +100,7 @@ def test_full_memory__the_refusal_names_no_queue_that_some_token_may_not_know():
         assert "jobs" not in str(refusal)
         assert (await send(services[0], "jobs", LARGE)).body["largest_queue"] == "jobs"
 
-    run_with_limit(scenario, level=3)
+    run_with_limit(scenario)
 
 
 @pytest.mark.slow
@@ -135,8 +134,7 @@ def test_index_of_spilled_messages_fills_the_memory__sends_are_refused(monkeypat
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize(("level", "expected"), [(3, range(8, 11)), (4, range(17, 20))])
-def test_disk_fills_up__payloads_need_twice_their_size_only_below_level_4(level, expected):
+def test_disk_fills_up__payloads_need_their_size_once():
     async def scenario(world, services):
         world.spills = True
         one = services[0]
@@ -145,12 +143,12 @@ def test_disk_fills_up__payloads_need_twice_their_size_only_below_level_4(level,
             outcome = await send(one, "jobs", LARGE)
             if outcome.status != 200:
                 break
-        assert count in expected
+        assert 17 <= count < 20
         assert (outcome.body["resource"], outcome.body["largest_queue"]) == ("disk", "jobs")
         assert (await send(one, "other", SMALL)).status == 200
         assert len(await one.receive("jobs", 1, 0, None)) == 1
 
-    run_with_limit(scenario, memory_mib=512, queues=1, replication_factor=1, level=level)
+    run_with_limit(scenario, memory_mib=512, queues=1, replication_factor=1)
 
 
 @pytest.mark.slow
@@ -217,22 +215,6 @@ def test_one_replica_lacks_disk__sends_are_refused_only_after_a_second_fault(ful
     run_with_limit(scenario)
 
 
-def test_one_follower_lacks_disk_at_level_5__the_leader_refuses_until_it_is_gone():
-    async def scenario(world, services):
-        for group in world.queue_groups():
-            world.lead(group, "queue-1")
-        services[2].capacity.resources.disk_free = DISK_RESERVE_BYTES
-        refusal = (await send(services[1], "jobs", SMALL)).body
-        assert (refusal["resource"], refusal["node"]) == ("disk", "queue-3")
-        assert "disk space" in refusal["message"]
-        world.link("queue-3", up=False)
-        assert (await send(services[0], "jobs", SMALL)).status == 200
-        world.link("queue-3", up=True)
-        assert (await send(services[0], "jobs", SMALL)).status == 429
-
-    run_with_limit(scenario, level=5)
-
-
 def test_volume_smaller_than_the_usual_reserve__still_takes_messages():
     async def scenario(world, services):
         resources = services[0].capacity.resources
@@ -252,17 +234,16 @@ def test_resident_memory_above_the_estimate__sends_are_refused():
     run_with_limit(scenario)
 
 
-@pytest.mark.parametrize(("level", "full_mib"), [(3, 328), (4, 296)])
-def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not(level, full_mib):
+def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not():
     async def scenario(world, services):
         capacity = services[0].capacity
         capacity.resources.resident = 256 * MIB
         await asyncio.sleep(1)
-        assert capacity.own().memory.capacity == full_mib * MIB
+        assert capacity.own().memory.capacity == 296 * MIB
         await asyncio.sleep(5)
-        assert capacity.own().memory == Usage(0, (full_mib - 200) * MIB)
+        assert capacity.own().memory == Usage(0, 96 * MIB)
 
-    run_with_limit(scenario, memory_mib=512, level=level)
+    run_with_limit(scenario, memory_mib=512)
 
 
 def test_full_node_without_a_replica__messages_without_a_key_go_to_other_partitions():
@@ -392,14 +373,6 @@ def test_max_bytes__counts_bodies_headers_and_keys_of_one_queue():
     run_with_limit(scenario)
 
 
-def test_max_bytes_below_feature_level_4__is_refused():
-    async def scenario(world, services):
-        with pytest.raises(DssError, match="feature level 4"):
-            await services[0].put("jobs", QueueSettings(max_bytes=25))
-
-    run_with_limit(scenario, level=3)
-
-
 def test_move_to_a_node_without_capacity__waits_until_it_has_some():
     async def scenario(world, services):
         partition, _ = (await send(services[0], "jobs", LARGE)).body
@@ -418,7 +391,7 @@ def test_move_to_a_node_without_capacity__waits_until_it_has_some():
         with pytest.raises(DssError, match="queue-3 has too little memory"):
             services[0].admission.check_move("queue-3", partition)
 
-    run_with_limit(scenario, level=3)
+    run_with_limit(scenario)
 
 
 def test_move_of_spilled_payloads__needs_disk_space_but_hardly_any_memory():
