@@ -42,7 +42,7 @@ class SequenceCluster(NodeProcesses):
     """Every link passes through the fault proxy, and all nodes share the files of the peer lists.
 
     Args:
-        released: the folder with the `dss` package of release 0.2.0.
+        released: the folder with the `dss` package of the previous release.
         has_pair: use a Redis pair on machines 1 and 2, instead of one server that never fails.
     """
 

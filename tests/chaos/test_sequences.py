@@ -13,7 +13,7 @@ from simulation.sequences.events import parse, to_text
 from simulation.sequences.generator import generate
 from simulation.sequences.shrinker import shrink
 
-pytestmark = [pytest.mark.chaos, pytest.mark.parametrize("released", ["d3ef886"], indirect=True)]
+pytestmark = pytest.mark.chaos
 
 PAIR_EVERY = 4
 """The seeds that are multiples of this number use a Redis pair."""

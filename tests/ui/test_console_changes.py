@@ -3,7 +3,6 @@
 import pytest
 from console_page import expect
 
-from dss.client.sync import connect
 from helpers.processes.fault_cluster import FaultCluster
 from helpers.processes.fault_growing_cluster import GrowingCluster
 from helpers.processes.nodes import NodeProcesses
@@ -37,36 +36,6 @@ def test_new_queue_node__its_moves_are_shown_until_they_finish(new_console, tmp_
     cluster.until(cluster.settled, "all replicas are in place", 60)
     expect(console.card("Moves in progress")).to_contain_text("No partition is moving")
     expect(page.locator(".ring .tokens")).to_have_count(4)
-
-
-def test_one_upgraded_node__names_the_older_ones_and_shows_their_data(
-    new_console, released, tmp_path, request
-):
-    old = {"PYTHONPATH": str(released), "PARTITIONS": "6"}
-    cluster = FaultCluster(tmp_path / "data", 3, role="queue", env=old)
-    request.addfinalizer(cluster.stop)
-    del cluster.env_of("queue-3")["PYTHONPATH"]
-    cluster.start()
-    console = new_console(cluster.url("queue-3"))
-    with connect(cluster.endpoints(), name="importer") as client, client.lock("orders"):
-        client.queue("mails").create()
-        client.queue("mails").send("hello")
-        console.open("overview", None)
-        expect(console.card("Nodes").get_by_text("Older release")).to_have_count(3)
-        for route, card, text in (
-            ("locks", "Held locks", "importer"),
-            ("locks/orders", "Holders", "importer"),
-            ("queues", "All queues", "mails"),
-            ("queues/mails?tab=messages", "Messages", "hello"),
-            ("queues?tab=ring", "Partitions", "queue-1"),
-            ("raft?group=16", "Timeline", "queue-3"),
-        ):
-            console.open(route, None)
-            expect(console.card(card)).to_contain_text(text)
-        console.open("tasks?search=hello", None)
-        expect(console.row("hello")).to_contain_text("Waiting")
-        console.confirm("Cancel message")
-        assert client.queue("mails").peek() == []
 
 
 def test_redis_pair_fails__the_console_shows_each_stage(new_console, tmp_path, request):

@@ -81,7 +81,7 @@ def test_missing_image_or_lower_feature_level__reported_and_no_node_is_touched(
     assert "to 5 queue nodes: waiting for the upgrade to finish" in demo.condition(
         "Progressing", "message"
     )
-    demo.patch({"image": spec["image"], "queue": spec["queue"], "featureLevelMax": 2})
+    demo.patch({"image": spec["image"], "queue": spec["queue"], "featureLevelMax": 7})
     wait_until("NotSupported", lambda: demo.condition("Progressing", "reason") == "NotSupported")
     assert "the level cannot be lowered" in demo.condition("Progressing", "message")
     assert demo.condition("Progressing") == "False"

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import re
 import secrets
 import subprocess
 
@@ -19,7 +18,7 @@ from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
-RELEASED, UNPAIRED, PREVIOUS = "5fd9fb0", "b578516", "9869a09"
+RELEASED, PREVIOUS = "5fd9fb0", "0d4205d5"
 
 
 @contextlib.contextmanager
@@ -130,19 +129,15 @@ def test_previous_release__operator_and_nodes_are_upgraded_without_a_client_erro
             locust(cluster, ingress, tmp_path, users=9),
         ):
             before, stored = uids(cluster), cluster.resource()["spec"]
-            # A sender has created the queue first, which the previous release could not repair.
             cluster.api("PATCH", "/v1/queues/orders", {}, role="queue")
             cluster.api("POST", "/v1/queues/orders/messages", {"body": 1, "key": "a"}, role="queue")
-            declare("DSSQueue", settings={"ordered": True, "rate": {"count": 5}})
+            declare("DSSQueue", settings={"rate": {"count": 5}})
             declare("DSSUser")
-            wait_until("the DSSQueue is refused", lambda: state("dssqueue", "reason") == "Refused")
+            wait_until("the DSSQueue is ready", lambda: state("dssqueue", "status") == "True")
             wait_until("the DSSUser is ready", lambda: state("dssuser", "status") == "True", 180)
             secret = kubectl.get("-n", cluster.namespace, "secret", "orders")["data"]
             with clients(cluster, "a new operator") as failures:
                 operator.install()
-                wait_until(
-                    "the rate applies", lambda: "other settings" in state("dssqueue", "message")
-                )
                 cluster.apply(stored)
             assert (uids(cluster), failures) == (before, [])
             with clients(cluster, "new nodes") as failures:
@@ -160,34 +155,6 @@ def test_previous_release__operator_and_nodes_are_upgraded_without_a_client_erro
 
 
 @full
-def test_released_cluster_with_the_default_image__keeps_it_when_replaced_or_recreated(
-    kubectl, operator
-):
-    purpose = "a released cluster relies on the default image"
-    old = require_env("E2E_UNPAIRED_NODE_IMAGE", purpose)
-    crd = subprocess.check_output(["git", "show", f"{UNPAIRED}:manifests/crd.yaml"], cwd=ROOT)
-    with operator.downgraded(require_env("E2E_UNPAIRED_OPERATOR_IMAGE", purpose), "dss-e2e-kept"):
-        # That release's chart put its `nodeImage` into the CRD in the same way.
-        kubectl("apply", "-f", "-", stdin=re.sub(r"dss-node:[\d.]+", old, crd.decode()))
-        with cluster_with_data(kubectl, "kept", "limits.memory=16Gi") as cluster:
-            nodes = node_uids(cluster)
-            level, stored = cluster.status()["featureLevel"], cluster.resource()["spec"]
-            assert stored.pop("image") == old
-            unchanged = manifest(cluster.name, cluster.namespace, stored)
-            with clients(cluster, "a new operator and a replaced resource") as failures:
-                operator.install()
-                wait_until("the resource is replaced", lambda: replaced(kubectl, unchanged))
-            assert "image" not in cluster.resource()["spec"]
-            assert (node_uids(cluster), failures) == (nodes, [])
-            kubectl("-n", cluster.namespace, "delete", "dss", cluster.name)
-            wait_until("the pods are gone", lambda: not cluster.pods())
-            cluster.apply(stored)
-            cluster.wait_settled()
-            assert {member["image"] for member in members(cluster)} == {old}
-            assert wait_until("a level", lambda: cluster.status().get("featureLevel")) == level
-
-
-@full
 def test_released_cluster__upgrade_rollback_and_level_raise_keep_its_data(kubectl, operator):
     def assert_refused(image, reason):
         before = node_uids(cluster)
@@ -195,19 +162,8 @@ def test_released_cluster__upgrade_rollback_and_level_raise_keep_its_data(kubect
         wait_until("refused", lambda: reason in cluster.condition("Progressing", "message"))
         assert node_uids(cluster) == before
 
-    purpose = "a released cluster is upgraded, one release at a time"
-    old = require_env("E2E_RELEASED_NODE_IMAGE", purpose)
-    paired = require_env("E2E_PAIRED_NODE_IMAGE", purpose)
-    previous = require_env("E2E_PREVIOUS_NODE_IMAGE", purpose)
-    with cluster_with_data(kubectl, "old", "limits.memory=16Gi", image=old) as cluster:
-        assert_refused(NODE_IMAGE, "do not skip a minor release")
-        with clients(cluster, f"upgrade to {paired}") as failures:
-            cluster.patch({"image": paired})
-        # Below feature level 3, a cache node cannot hand over its keys before it stops.
-        assert [each for each in failures if not each.startswith("cache")] == []
-        with clients(cluster, f"upgrade to {previous}") as failures:
-            cluster.patch({"image": previous})
-        assert failures == []
+    previous = require_env("E2E_PREVIOUS_NODE_IMAGE", "a released cluster is upgraded")
+    with cluster_with_data(kubectl, "old", "limits.memory=16Gi", image=previous) as cluster:
         level = cluster.status()["featureLevel"]
         for image, level_max in ((NODE_IMAGE, level), (previous, level), (NODE_IMAGE, 0)):
             with clients(cluster, f"upgrade to {image}, featureLevelMax {level_max}") as failures:

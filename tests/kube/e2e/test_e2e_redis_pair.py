@@ -46,14 +46,15 @@ def namespace(kubectl, operator):
 
 @pytest.fixture
 def released(kubectl, operator):
-    """Yield a cluster with TLS that the last release without the pair has created."""
+    """Yield a cluster with TLS and one Redis, which the previous release has created."""
     purpose = "a released cluster gets a Redis pair"
-    node_image = require_env("E2E_UNPAIRED_NODE_IMAGE", purpose)
-    operator_image = require_env("E2E_UNPAIRED_OPERATOR_IMAGE", purpose)
+    node_image = require_env("E2E_PREVIOUS_NODE_IMAGE", purpose)
+    operator_image = require_env("E2E_PREVIOUS_OPERATOR_IMAGE", purpose)
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
     cluster = Cluster(kubectl, "shop", NAMESPACE)
     spec = small_spec(lock={}, queue={"partitions": 4}, cache={"capacityMiB": 16})
+    spec["redis"] = spec.get("redis", {}) | {"replicas": 1}
     with operator.downgraded(operator_image, NAMESPACE):
         cluster.apply(spec | {"image": node_image, "tls": {"enabled": True}})
         cluster.wait_settled()
@@ -166,18 +167,15 @@ def machine_lost(kubectl, faults, machine):
 def test_migration_drains_and_a_lost_machine__lose_no_session_result_or_chord(
     released, kubectl, operator, faults
 ):
-    purpose = "an upgrade cannot skip a release"
-    steps = [require_env(f"E2E_{name}_NODE_IMAGE", purpose) for name in ("PAIRED", "PREVIOUS")]
     cluster, before, drains = released, uids(released), []
     with shop(cluster) as pause_s:
         operator.install()
         wait_until("the new operator has reconciled", lambda: cluster.status().get("redis"), 180)
         cluster.wait_settled()
         assert (uids(cluster), cluster.status()["redis"]) == (before, {"replicas": 1})
-        for image in (*steps, NODE_IMAGE):
-            cluster.patch({"image": image})
-            cluster.wait_settled()
-            pause_s(f"upgrade to {image}")
+        cluster.patch({"image": NODE_IMAGE})
+        cluster.wait_settled()
+        pause_s(f"upgrade to {NODE_IMAGE}")
         cluster.patch({"redis": {"replicas": 2}})
         wait_replicated(cluster)
         pause_s("migration to the pair")
@@ -244,11 +242,3 @@ def test_lone_primary__cannot_be_evicted_and_its_loss_needs_a_forced_promotion(k
     wait_until("the report", lambda: cluster.condition("Degraded", "reason") == "StoreDataLost")
     assert cluster.api("GET", "/v1/cache/old", role="cache").body == b"1"
     cluster.close()
-
-
-def test_new_cluster_with_a_released_image__gets_one_redis(kubectl, namespace):
-    image = require_env("E2E_UNPAIRED_NODE_IMAGE", "a new cluster runs a release without the pair")
-    cluster = Cluster(kubectl, "old", namespace)
-    cluster.apply(small_spec(image=image))
-    cluster.wait_settled()
-    assert list(cluster.pods("redis")) == ["old-redis-1"]

@@ -227,14 +227,6 @@ def test_unknown_name_or_damaged_backup__nothing_is_written(nodes, cli):
     assert request("GET", f"{nodes.url('queue-1')}/v1/queues/never").status == 404
 
 
-def test_low_feature_level__nothing_is_written(nodes, cli, tmp_path):
-    nodes.fill("newer", [{"body": 1}])
-    cli.back_up()
-    with started(tmp_path / "old", (1, 1, 0), PARTITIONS="1", FEATURE_LEVEL_MAX="5") as cli.nodes:
-        assert "needs feature level 6" in cli.restore("newer", code=1)
-        assert request("GET", f"{cli.nodes.url('queue-1')}/v1/queues/newer").status == 404
-
-
 def test_interruption_failover_and_fewer_partitions__each_key_returns_once_in_order(
     nodes, cli, tmp_path, monkeypatch
 ):
@@ -359,8 +351,7 @@ def test_interrupted_restore_of_a_history__adds_each_entry_once(nodes, cli, monk
     check_restored_history(nodes, "resumed-2", nodes.history("resumed"))
 
 
-@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
-def test_target_without_a_history__gets_only_the_waiting_messages(nodes, cli, tmp_path, released):
+def test_target_without_a_history__gets_only_the_waiting_messages(nodes, cli):
     fill_history(nodes, "narrowed")
     nodes.fill("plain", [{"body": "cancelled"}])
     nodes.call("POST", "plain/tasks/cancel", {"id": nodes.receive("plain")[0]["id"], "wait_ms": 0})
@@ -368,16 +359,7 @@ def test_target_without_a_history__gets_only_the_waiting_messages(nodes, cli, tm
     result = cli.restore("plain", "--as", "plain-2")
     assert (result["messages"], result["history"], nodes.drain("plain-2")) == (0, 0, [])
 
-    def check():
-        result = cli.restore("narrowed", "--as", "bare")
-        assert (result["history_added"], result["different_settings"]["history_ms"]) == (
-            0,
-            3_600_000,
-        )
-        assert bodies(cli.nodes.drain("bare")) == [task(1_205)]
-
     nodes.fill("bare", [])
-    check()
-    for number, env in enumerate([{"FEATURE_LEVEL_MAX": "6"}, {"PYTHONPATH": str(released)}]):
-        with started(tmp_path / str(number), (1, 1, 0), PARTITIONS="1", **env) as cli.nodes:
-            check()
+    result = cli.restore("narrowed", "--as", "bare")
+    assert (result["history_added"], result["different_settings"]["history_ms"]) == (0, 3_600_000)
+    assert bodies(nodes.drain("bare")) == [task(1_205)]

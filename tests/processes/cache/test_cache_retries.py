@@ -8,7 +8,6 @@ import pytest
 from dss.client import Indeterminate, Unavailable, sync
 from dss.client.cache.request_ids import new_request_id
 from dss.server.core.ring.ring import Ring
-from helpers.processes.cache_nodes import CacheNodes
 from helpers.processes.dss_up import request
 
 pytestmark = pytest.mark.slow
@@ -53,20 +52,3 @@ def test_home_is_killed__every_increment_counts_once(caches, home):
             thread.result()
         assert unknown == []
         assert sorted(sums) == list(range(1, client.cache.get(key, type=int) + 1))
-
-
-@pytest.mark.parametrize("old", [["cache-2"], ["cache-1", "cache-2"]])
-def test_released_nodes__still_increment_and_add(released, tmp_path, old):
-    caches = CacheNodes(tmp_path / "data", 2)
-    for name in old:
-        caches.env_of(name)["PYTHONPATH"] = str(released)
-    try:
-        caches.start()
-        with sync.connect(caches.url("cache-1")) as client:
-            for key in "abcdef":
-                assert [client.cache.add(key, 1), client.cache.add(key, 2)] == [True, False]
-                assert client.cache.incr(key) == 2
-                reply = request("GET", f"{caches.url('cache-2')}/v1/cache/{key}")
-                assert reply.headers["content-type"] in COUNTER_TYPES
-    finally:
-        caches.stop()

@@ -7,7 +7,6 @@ import pytest
 
 from dss.client import sync
 from dss.server.core.ring.ring import Ring
-from helpers.processes.cache_nodes import CacheNodes
 from helpers.processes.dss_up import request
 
 pytestmark = pytest.mark.slow
@@ -44,15 +43,3 @@ def test_node_stops__the_wait_continues(caches, name, number):
         caches.until(lambda: caches.failed_over_nodes(*caches.running()), "its keys fail over")
 
     wait_across(caches, "stop", stop)
-
-
-@pytest.mark.parametrize("old", [["cache-2"], ["cache-1", "cache-2", "cache-3"]])
-def test_released_nodes__are_polled(released, tmp_path, old):
-    caches = CacheNodes(tmp_path / "data", 3)
-    for name in old:
-        caches.env_of(name)["PYTHONPATH"] = str(released)
-    try:
-        caches.start()
-        wait_across(caches, "old", lambda: None)
-    finally:
-        caches.stop()

@@ -190,12 +190,3 @@ def test_advertised_address_belongs_to_another_cluster__gets_no_write(start):
     with sync.connect(nodes.url("cache-1")) as client:
         assert count_for_a_second(client) == client.cache.get(KEY, type=int)
     assert stats(other, "cache-2")["writes"] == 0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("old", ["cache-1", "cache-2"])
-def test_released_node__writes_stay_on_the_default_node(start, released, old):
-    nodes = start(prepare=lambda nodes: nodes.env_of(old).update(PYTHONPATH=str(released)))
-    with sync.connect(nodes.url("cache-1")) as client:
-        count_for_a_second(client)
-    assert stats(nodes, "cache-2")["writes"] == 0

@@ -14,11 +14,11 @@ from celery_lab import TIMEOUT_S, Lab
 import dss.client
 from dss.celery import TaskGone
 from dss.celery.waiters import MOVED_KEY, tracker_of
-from dss.client import Conflict, DssError
+from dss.client import Conflict
 from dss.client.queues.queue import requests_of
 from dss.client.queues.requests import Ending, QueueRequests
 from dss.client_common import task_tracker
-from helpers.processes.dss_up import Cluster, environment
+from helpers.processes.dss_up import environment
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -452,28 +452,3 @@ def test_dead_letter__its_log_record_names_the_task(lab):
     result = lab.task("requeue").delay()
     worker = lab.worker()
     lab.wait_for(worker, f"attributes: requeue {result.id} {lab.namespace}/celery")
-
-
-@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
-def test_nodes_of_0_3_0__serve_new_workers_and_waiters(released, tmp_path):
-    cluster = Cluster(tmp_path / "data", (1, 1, 1), {"PYTHONPATH": str(released)})
-    lab = LifeLab(cluster, tmp_path)
-    lab.settings["task_acks_late"] = True
-    try:
-        cluster.start()
-        good, bad = lab.send("good", "one"), lab.send("bad", "retry")
-        with pytest.raises(DssError):
-            lab.queue().status(good.id)
-        worker = lab.worker()
-        with pytest.raises(KeyError):
-            bad.get(TIMEOUT_S)
-        with pytest.raises(ResultTimeout) as raised:
-            good.get(3)
-        assert not isinstance(raised.value, TaskGone)
-        lab.step("good", "return")
-        assert good.get(TIMEOUT_S) == 5
-        lab.wait_until_empty()
-        lab.stop(worker)
-    finally:
-        lab.close()
-        cluster.stop()

@@ -6,11 +6,8 @@ waiting in a queue that can merge them. A Celery task that will not run has a fi
 """
 
 import asyncio
-import subprocess
-import sys
 from collections import Counter
 from itertools import product
-from pathlib import Path
 from uuid import UUID, uuid4
 
 import dramatiq
@@ -30,8 +27,6 @@ from dss.client.queues.requests import QueueRequests
 from dss.client.transport.channel import Channel
 from dss.client.transport.send_batcher import SendBatcher
 from dss.dramatiq import DssBroker
-from helpers.processes.dss_up import environment
-from helpers.processes.nodes import NodeProcesses
 
 IDS = ["order-44", 0, 2**70, "é" * 128, "x" * 5_000, "x" * 5_001, "\udc80" * 99, "a\0\n"]
 NOT_IDS = [True, False, None, "", 1.5, ["a"], {"a": 1}]
@@ -146,25 +141,6 @@ def test_dramatiq__any_option_value_follows_the_rule(lab, partitions):
     assert Counter(seen) == Counter(expected)
 
 
-@slow
-@pytest.mark.parametrize("released", ["d3ef886"], indirect=True)
-def test_producer_and_worker_of_0_2_0__work_beside_a_new_producer(lab, released):
-    env = environment() | {"SETTINGS": json.dumps(lab.settings)}
-    env["PYTHONPATH"] = f"{released}:{Path(__file__).parent}"
-
-    def run_old(code):
-        program = f"from celery_site import app; {code}"
-        subprocess.run([sys.executable, "-c", program], env=env, check=True, timeout=TIMEOUT_S)
-
-    run_old("[app.send_task('add', (1, 2), task_id=id, unique_id=id) for id in ('kept', 'gone')]")
-    first, merged = (lab.task("label", "unique_id").apply_async(unique_id="kept") for _ in "12")
-    cancel(lab, "gone")
-    run_old(f"assert {{app.AsyncResult(id).state for id in ('gone', '{merged}')}} == {{'REVOKED'}}")
-    (lab.folder / "dss").symlink_to(released / "dss")  # The worker imports from its directory.
-    lab.worker(pool="solo")
-    assert (lab.app.AsyncResult("kept").get(TIMEOUT_S), first.get(TIMEOUT_S)) == (3, "kept")
-
-
 # --- sends ----------------------------------------------------------------------------------
 
 
@@ -182,20 +158,6 @@ def test_several_partitions__send_every_task_and_warn_once(lab, caplog):
     for _ in range(2):
         send_with_both(lab, "add", unique_id="x")
     assert (ready(lab), caplog.text.count("has several partitions")) == (4, 1)
-
-
-@slow
-@pytest.mark.parametrize("released", ["b578516", "d3ef886"], indirect=True)
-def test_feature_level_4__sends_every_task_and_warns_once(released, tmp_path, caplog, request):
-    env = {"PYTHONPATH": str(released), "FEATURE_LEVEL_MAX": "4"}
-    nodes = NodeProcesses(tmp_path / "data", (1, 1, 1), env)
-    request.addfinalizer(nodes.stop)
-    nodes.start()
-    lab = Lab(nodes, tmp_path)
-    request.addfinalizer(lab.close)
-    for _ in range(2):
-        send_with_both(lab, "add", unique_id="x")
-    assert (ready(lab), caplog.text.count("below feature level 5")) == (4, 1)
 
 
 def test_serializer_that_the_sender_cannot_decode__sends_and_warns_once(lab, caplog, request):

@@ -47,20 +47,3 @@ def test_history_settings__are_applied_changed_kept_from_workers_and_reset(tmp_p
 
     with queue_nodes(tmp_path, 1, PARTITIONS="1") as url:
         run(scenario(url), 120)
-
-
-@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
-@pytest.mark.parametrize("is_older", [False, True], ids=["level 6", "older release"])
-def test_cluster_without_histories__refuses_only_a_resource_that_declares_one(
-    released, tmp_path, is_older
-):
-    async def scenario(url):
-        specs = ({"maxLength": 5}, HISTORY, {"maxLength": 6})
-        before, refused, after = [ready async for ready, _ in apply_each(url, 6, *specs)]
-        assert (before.reason, after.reason) == ("AsDeclared", "AsDeclared"), (before, after)
-        assert refused.reason == "Refused"
-        assert "feature level 7" in refused.message, refused
-
-    env = {"PYTHONPATH": str(released)} if is_older else {"FEATURE_LEVEL_MAX": "6"}
-    with queue_nodes(tmp_path / "data", 1, PARTITIONS="1", **env) as url:
-        run(scenario(url), 120)

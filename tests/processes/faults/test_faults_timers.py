@@ -1,7 +1,6 @@
 """The timers of a quiet queue on real nodes, across restarts, a restore and an upgrade."""
 
 import contextlib
-import signal
 import time
 from pathlib import Path
 
@@ -162,36 +161,3 @@ def test_new_cluster_with_an_unreachable_node__becomes_ready_without_it(tmp_path
         url = cluster.url("queue-1")
         cluster.until(lambda: request("GET", f"{url}/readyz").status == 200, "it is ready", 60)
         assert request("PUT", f"{url}/v1/queues/jobs", {}).status == 201
-
-
-@pytest.mark.parametrize("released", ["b578516"], indirect=True)
-def test_upgrade_from_level_4__older_nodes_apply_checkpoints_and_delays_survive(released, tmp_path):
-    def restart(name, path):
-        cluster.send([name], signal.SIGTERM)
-        assert cluster.wait_for_exit(name) == 0, cluster.report()
-        cluster.env_of(name)["PYTHONPATH"] = str(path)
-        cluster.start_node(name)
-        cluster.wait_ready()
-
-    def logged_ms():
-        return cluster.raft_groups(older[0])[0]["applied_log_ms"]
-
-    env = {"PYTHONPATH": str(released), "FEATURE_LEVEL_MAX": "newest", "PARTITIONS": "1"}
-    with nodes(tmp_path / "data", **env) as cluster:
-        cluster.start()
-        cluster.until(lambda: levels(cluster) == {4}, "the feature level rises")
-        with jobs(cluster) as queue:
-            queue.create()
-            queue.send("older", delay=HOUR_S)
-        sent = time.monotonic()
-        [row] = request("GET", f"{cluster.url('queue-1')}/v1/partitions?detail=true").body["items"]
-        preferred, *older = row["replicas"]
-        restart(preferred, ROOT / "nodes")
-        start_ms = logged_ms()
-        cluster.until(lambda: logged_ms() > start_ms + 10_000, "checkpoints reach older nodes", 60)
-        restart(preferred, released)
-        for name in cluster.all_names():
-            restart(name, ROOT / "nodes")
-        cluster.until(lambda: levels(cluster) == {FEATURE_LEVEL}, "the feature level rises")
-        counted_s = HOUR_S - seconds_left(cluster, "older")
-        assert 10 < counted_s < time.monotonic() - sent + 1

@@ -20,8 +20,8 @@ LEVEL_MAX = "FEATURE_LEVEL_MAX"
 
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[FaultCluster]:
-    """Yield three nodes that are pinned to feature level 1, like nodes of an older release."""
-    made = FaultCluster(tmp_path / "data", 3, env={LEVEL_MAX: "1"})
+    """Yield three nodes that are pinned to feature level 7, like nodes of the previous release."""
+    made = FaultCluster(tmp_path / "data", 3, env={LEVEL_MAX: "7"})
     try:
         made.start()
         yield made
@@ -50,7 +50,7 @@ def test_rolling_upgrade_under_load__raised_after_the_last_node_and_nothing_fail
     with lock_scenario(trio) as scenario:
         for name in names:
             time.sleep(1.0)  # twice as long as a leader would need to raise the level
-            assert all_at_level(trio, 1), trio.report()
+            assert all_at_level(trio, 7), trio.report()
             with scenario.fault(f"{name} is upgraded", trio.others(name), 0.2):
                 trio.send([name], signal.SIGTERM)
                 assert trio.wait_for_exit(name) == 0, trio.report()
@@ -66,11 +66,11 @@ def test_rolling_upgrade_under_load__raised_after_the_last_node_and_nothing_fail
     last = names[-1]
     trio.send([last], signal.SIGTERM)
     assert trio.wait_for_exit(last) == 0
-    trio.env_of(last)[LEVEL_MAX] = "1"
+    trio.env_of(last)[LEVEL_MAX] = "7"
     trio.start_node(last)
     assert trio.wait_for_exit(last) == EXIT_CONFIG, trio.report()
     lines = [line for line in trio.logs[last] if "feature level" in line]
-    assert f"is at feature level {FEATURE_LEVEL}, this node supports up to 1" in lines[-1]
+    assert f"is at feature level {FEATURE_LEVEL}, this node supports up to 7" in lines[-1]
     assert f"set {LEVEL_MAX} to {FEATURE_LEVEL} or more" in lines[-1]
     members = request("GET", f"{trio.url(names[0])}/v1/raft/members").body["groups"]
     assert {group["feature_level"] for group in members} == {FEATURE_LEVEL}

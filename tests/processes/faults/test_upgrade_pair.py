@@ -1,4 +1,4 @@
-"""An older cluster with a Redis pair keeps its data through an upgrade and a rollback."""
+"""A cluster of the previous release keeps its data through an upgrade and a rollback."""
 
 import subprocess
 import sys
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from dss.base.levels import FEATURE_LEVEL
+from dss.base.levels import FEATURE_LEVEL, SERVED_LEVEL_MIN
 from helpers.processes.dss_up import environment, request
 from helpers.processes.nodes import NodeProcesses
 from helpers.processes.redis_server import RedisProcess
@@ -29,7 +29,6 @@ def replicating(nodes, servers):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("released", ["d3ef886"], indirect=True)
 def test_every_mix_of_releases__survives_a_failover_and_a_power_loss(released, tmp_path):
     def call(method, key, **body):
         def attempt():
@@ -78,16 +77,19 @@ def start_load(stack, package, *arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("released", "level"), [("d3ef886", 5), ("9869a09", 6)], indirect=["released"]
-)
-def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(
-    released, level, tmp_path
-):
+def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(released, tmp_path):
     def wait_for_progress():
         for load in loads:
             print(file=load.stdin, flush=True)
         assert all(load.stdout.readline() for load in loads), nodes.report()
+
+    def roll_out(level_max):
+        for name in nodes.all_names():
+            wait_for_progress()
+            nodes.env_of(name).update(PYTHONPATH="", FEATURE_LEVEL_MAX=level_max)
+            nodes.restart(name)
+            nodes.wait_ready()
+        wait_for_progress()
 
     with ExitStack() as stack:
         servers = [stack.enter_context(RedisProcess(tmp_path / name)) for name in "ab"]
@@ -97,18 +99,16 @@ def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(
         stack.callback(nodes.stop)
         nodes.start()
         nodes.until(lambda: replicating(nodes, servers), "the pair forms", 60)
-        nodes.until(lambda: feature_levels(nodes) == {level}, "the released level", 60)
+        nodes.until(lambda: feature_levels(nodes) == {SERVED_LEVEL_MIN}, "the released level", 60)
         token_file = tmp_path / "token"
         token_file.write_text("0")
         loads = [
             start_load(stack, package, nodes.endpoints(), name, token_file)
             for name, package in (("old", released), ("new", ""))
         ]
-        for name in nodes.all_names():
-            wait_for_progress()
-            nodes.env_of(name)["PYTHONPATH"] = ""
-            nodes.restart(name)
-            nodes.wait_ready()
+        roll_out(str(SERVED_LEVEL_MIN))
+        assert feature_levels(nodes) == {SERVED_LEVEL_MIN}
+        roll_out("newest")
         nodes.until(lambda: feature_levels(nodes) == {FEATURE_LEVEL}, "the level rises", 60)
         wait_for_progress()
         # The standby must have every value too.
@@ -119,4 +119,4 @@ def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(
             assert load.returncode == 0, nodes.report()
     assert not [line for lines in nodes.logs.values() for line in lines if "Traceback" in line]
     for name in ("lock-1", "queue-1"):
-        assert any(f"FEATURE_LEVEL_MAX={level} " in line for line in nodes.logs[name])
+        assert any(f"FEATURE_LEVEL_MAX={SERVED_LEVEL_MIN} " in line for line in nodes.logs[name])

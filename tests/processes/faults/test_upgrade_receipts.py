@@ -1,9 +1,6 @@
-"""Receipts on real nodes, across an upgrade from the last release, and with that release's SDK."""
+"""Receipts on real nodes, across the upgrade of a stopped cluster of release 0.1.0."""
 
 import contextlib
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,32 +8,18 @@ import pytest
 from fault_restarts import levels
 
 from dss.base.levels import FEATURE_LEVEL
-from helpers.processes.dss_up import environment, request
+from helpers.inputs.tls_files import TLS_EVERYWHERE
+from helpers.processes.dss_up import request
 from helpers.processes.fault_cluster import FaultCluster
 
-pytestmark = pytest.mark.faults
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.skipif(TLS_EVERYWHERE, reason="not applicable: release 0.1.0 has no TLS"),
+]
 
 CURRENT = Path(__file__).parents[3] / "nodes"
 RELEASED_LEVEL = 3
 LEASE_MS = 3_600_000
-SDK_PROGRAM = """
-import asyncio, sys
-from dss.client import connect
-
-async def main():
-    async with connect(sys.argv[1]) as client:
-        queue = client.queue("sdk")
-        await queue.create()
-        await queue.send_many(list(range(60)))
-        for settle in (queue.nack, queue.ack):
-            messages = []
-            while len(messages) < 60:
-                messages += await queue.receive(60, wait=20)
-            await queue.extend(*messages, visibility=60)
-            await settle(*messages)
-
-asyncio.run(main())
-"""
 
 
 @contextlib.contextmanager
@@ -87,34 +70,19 @@ def guess(message: dict) -> str:
     return f"{message['id']}-{message['deliveries']}"
 
 
-def upgrade(cluster: FaultCluster, name: str) -> None:
-    cluster.send([name], signal.SIGTERM)
-    assert cluster.wait_for_exit(name, 60) == 0, cluster.report()
-    cluster.env_of(name)["PYTHONPATH"] = str(CURRENT)
-    cluster.start_node(name)
-    cluster.wait_ready()
-
-
-def use_sdk(source: Path, url: str) -> None:
-    env = environment() | {"PYTHONPATH": str(source)}
-    subprocess.run([sys.executable, "-c", SDK_PROGRAM, url], env=env, check=True, timeout=120)
-
-
+@pytest.mark.parametrize("released", ["5f3ce5a"], indirect=True)
 def test_upgrade_crash_and_new_cluster_secret__receipts_stay_valid_and_guesses_fail(
     released: Path, tmp_path: Path
 ) -> None:
     with released_cluster(released, tmp_path / "data") as cluster:
-        old = receive(cluster, "queue-1", 10)
-        upgrade(cluster, "queue-1")
-        old += receive(cluster, "queue-1", 5) + receive(cluster, "queue-2", 5)
+        old = receive(cluster, "queue-1", 20)
         assert [one["receipt"] for one in old] == list(map(guess, old))
-        for node in ("queue-1", "queue-2"):
-            use_sdk(CURRENT, cluster.url(node))
-        for name in ("queue-2", "queue-3", "lock-1"):
-            upgrade(cluster, name)
+        for name in cluster.all_names():
+            cluster.kill(name)
+            cluster.env_of(name)["PYTHONPATH"] = str(CURRENT)
+        cluster.start()
         cluster.until(lambda: levels(cluster) == {FEATURE_LEVEL}, "the feature level rises", 60)
         new = receive(cluster, "queue-2", 10)
-        use_sdk(released, cluster.url("queue-3"))
 
         for name in cluster.all_names():
             cluster.kill(name)
@@ -126,21 +94,3 @@ def test_upgrade_crash_and_new_cluster_secret__receipts_stay_valid_and_guesses_f
             assert accepted(cluster, node, receipts) == [True] * 30
         response = call(cluster, "queue-1", "/ack", {"receipts": receipts})
         assert response == (200, {"results": [{"ok": True}] * 30})
-
-
-def test_released_node_without_a_replica__serves_partitions_at_level_4(
-    released: Path, tmp_path: Path
-) -> None:
-    with released_cluster(released, tmp_path / "data", REPLICATION_FACTOR="1") as cluster:
-        newer = next(name for name in cluster.names("queue") if cluster.raft_groups(name))
-        older = cluster.others(newer)[0]
-        upgrade(cluster, newer)
-        cluster.until(lambda: FEATURE_LEVEL in levels(cluster), "one partition's level rises", 60)
-        taken = receive(cluster, newer, 30)
-        with_secret = [one for one in taken if one["receipt"] != guess(one)]
-        assert 0 < len(with_secret) < 30
-        assert not any(accepted(cluster, older, list(map(guess, with_secret))))
-        response = call(cluster, older, "/release", {"receipts": [m["receipt"] for m in taken]})
-        assert response == (200, {"results": [{"ok": True}] * 30})
-        receipts = [one["receipt"] for one in receive(cluster, older, 30)]
-        assert accepted(cluster, older, receipts) == [True] * 30

@@ -12,7 +12,6 @@ from dramatiq.results import ResultFailure, Results, ResultTimeout
 
 from dss.client import DssError, report_progress, sync
 from dss.dramatiq import DssBroker, DssResultBackend, TaskGone
-from helpers.processes.dss_up import Cluster
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -275,24 +274,3 @@ def test_redrive__outdates_the_stored_failure(site, monkeypatch, is_sender):
     site.expect(message, progress={"step": "again"})
     site.steps["task"] = "return"
     assert site.result(message) == 3
-
-
-@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
-def test_nodes_of_0_3_0__serve_new_workers_and_waiters(released, tmp_path):
-    cluster = Cluster(tmp_path / "data", (1, 1, 1), {"PYTHONPATH": str(released)})
-    with ExitStack() as stack:
-        stack.callback(cluster.stop)
-        cluster.start()
-        site = Site(stack.enter_context(sync.connect(cluster.endpoints())), stack)
-        good, bad = site.send("good", "one"), site.send("bad", "fail")
-        with pytest.raises(DssError):
-            site.queue.status(good.message_id)
-        site.worker()
-        with pytest.raises(ResultFailure, match="broken"):
-            site.result(bad)
-        with pytest.raises(ResultTimeout) as raised:
-            site.result(good, 2)
-        assert not isinstance(raised.value, TaskGone)
-        site.steps["good"] = "return"
-        assert site.result(good) == 3
-        site.broker.join("default", timeout=1_000 * TIMEOUT_S)

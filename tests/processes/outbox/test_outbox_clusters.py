@@ -9,7 +9,7 @@ from outbox_lab import SqlAlchemySender, create_tables, running
 from dss.client import Worker, connect
 from helpers.inputs.token_specs import secret_of, token_entry
 from helpers.processes.dss_serve import Serve
-from helpers.processes.dss_up import Cluster, request
+from helpers.processes.dss_up import Cluster
 from helpers.waiting import run, until
 
 pytestmark = pytest.mark.slow
@@ -89,19 +89,4 @@ def test_outage__delays_the_rows_and_keeps_their_order(url, serve):
         return (await queue.stats())["ready"] >= 20
 
     serve.start()
-    with_worker(url, serve.url, scenario)
-
-
-@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
-def test_older_nodes__take_the_rows_and_still_get_heartbeats(url, serve, released):
-    def frameworks():
-        workers = request("GET", f"{serve.url}/v1/queues:workers").body["items"]
-        return [worker["framework"] for worker in workers]
-
-    async def scenario(sender, task, ran):
-        await sender.commit(task.with_options(key="k", ttl=600, priority=3), 1)
-        await until(lambda: ran == [1])
-        await until(lambda: frameworks() == ["worker"])
-
-    serve.start(PYTHONPATH=str(released))
     with_worker(url, serve.url, scenario)

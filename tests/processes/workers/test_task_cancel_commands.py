@@ -6,8 +6,6 @@ import pytest
 from consumer_lab import TIMEOUT_S, Site
 
 from dss.cli.main import main
-from dss.client import sync
-from helpers.processes.fault_cluster import FaultCluster
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -63,35 +61,3 @@ def test_waiting_task__its_caller_learns_of_the_cancellation(site, cluster, dss)
     cancel = ("task", "cancel", site.queue.name, status["task"]["id"])
     assert dss(cluster.endpoints(), *cancel)[::2] == (0, "")
     assert site.call("succeeded", "unwanted") is False
-
-
-@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
-@pytest.mark.parametrize("upgraded", [(), ("queue-3",)], ids=["older", "mixed"])
-def test_older_nodes__queue_cancel_works_and_the_new_commands_explain_themselves(
-    released, upgraded, dss, tmp_path, request, monkeypatch
-):
-    monkeypatch.setattr("dss.cli.queues.notifications.NOTIFY_S", 0)  # This cluster has no cache.
-    old = {"PYTHONPATH": str(released), "PARTITIONS": "6"}
-    cluster = FaultCluster(tmp_path / "data", 3, role="queue", env=old)
-    request.addfinalizer(cluster.stop)
-    for name in upgraded:
-        del cluster.env_of(name)["PYTHONPATH"]
-    cluster.start()
-    url = cluster.url("queue-3")
-    with sync.connect(cluster.endpoints()) as client:
-        for number in range(6):  # Both releases lead some of these queues' partitions.
-            queue = client.queue(f"tasks-{number}")
-            queue.create()
-            running, waiting = queue.send("running"), queue.send("waiting")
-            queue.receive(visibility=600)
-            wait_until(
-                "it is listed", lambda q=queue: "running (" in dss(url, "queue", "peek", q.name)[1]
-            )
-            assert dss(url, "queue", "cancel", queue.name, waiting)[::2] == (0, "")
-            code, _, err = dss(url, "queue", "cancel", queue.name, running)
-            assert (code, ("task cancel" if upgraded else "queue interrupt") in err) == (1, True)
-    code, _, err = dss(url, "queue", "create", "tasks-5", "--history", "1h")
-    assert (code > 0, "feature level 7" in err or "older release" in err) == (True, True)
-    for name in () if upgraded else ("status", "watch", "cancel", "history", "rerun"):
-        code, out, err = dss(url, "task", name, "tasks-5", running)
-        assert (code, out, "older release" in err) == (1, "", True)

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import time
-from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -11,9 +10,7 @@ import pytest
 from dss.cli.main import main
 from dss.client import TaskFailed, Worker, connect
 from dss.client.worker.schedules import Scheduler
-from helpers.clients.queue_stats import counts
-from helpers.processes.fault_cluster import FaultCluster
-from helpers.waiting import run, until
+from helpers.waiting import run
 
 HOUR = 3_600
 
@@ -80,43 +77,5 @@ def test_schedules__show_the_last_run_that_was_sent_and_the_next_one(cluster, ds
             await client.cache.delete_prefix(prefix + "not")
             await client.cache.delete(prefix + "eu/1")
             await client.queue(worker.queue).delete()
-
-    run(scenario())
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("released", ["5f3ce5a", "b578516"], indirect=True)
-def test_mixed_releases__tasks_fail_as_before_and_the_new_node_searches(
-    released, dss, tmp_path, request
-):
-    old = {"PYTHONPATH": str(released), "PARTITIONS": "6"}
-    cluster = FaultCluster(tmp_path / "data", 3, role="queue", env=old)
-    request.addfinalizer(cluster.stop)
-    del cluster.env_of("queue-3")["PYTHONPATH"]
-    cluster.start()
-
-    async def search(queue):
-        url = cluster.url("queue-3")
-        code, out, err = await dss(url, "peek", queue, "--search", "[42]", "--json")
-        assert (code, err) == (0, "")
-        return [one["id"] for one in json.loads(out)["items"]]
-
-    async def scenario():
-        async with connect(cluster.endpoints()) as client:
-            for number in range(6):  # Both releases lead some of these queues' partitions.
-                worker = Worker(client, queue=f"tasks-{number}")
-                task = worker.task("divide", retries=1, pause=0)(lambda by: 1 / by)
-                await task.with_options(delay=HOUR).send(41)
-                wanted = await task.with_options(delay=HOUR).send(42)
-                await task.send(0)
-                running = asyncio.create_task(worker.run(signals=False))
-                await counts(client.queue(worker.queue), nacked=1, dead=1)
-                worker.stop()
-                await running
-                async with connect(cluster.url("queue-3")) as direct:
-                    [letter] = [one async for one in direct.queue(worker.queue).dead_letters()]
-                assert letter.reason == "ZeroDivisionError: division by zero"
-                # If an older node leads, the search reads this node's replica, which can lag.
-                assert await until(partial(search, worker.queue), 5) == [wanted]
 
     run(scenario())

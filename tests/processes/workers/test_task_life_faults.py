@@ -1,4 +1,4 @@
-"""Results and cancellations with child processes, failovers, scoped tokens and release 0.3.0."""
+"""Results and cancellations with child processes, failovers, scoped tokens and release 0.4.0."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 import dss
-from dss.client import Conflict, Forbidden, TaskFailed, Worker, connect, report_progress, sync
+from dss.client import Conflict, Forbidden, TaskFailed, Worker, connect, sync
 from dss.client.worker import waiting
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import running
@@ -25,7 +25,6 @@ pytestmark = pytest.mark.slow
 
 HOUR = 3_600
 CURRENT = Path(dss.__file__).parents[1]
-previous_release = pytest.mark.parametrize("released", ["9869a09"], indirect=True)
 
 WORKER = """
 import logging, os, sys, time
@@ -154,7 +153,6 @@ def test_worker_cuts_off_a_task__the_failure_has_the_true_reason(
     assert (reason if processes else "was stopped or lost the lease") in status.error
 
 
-@previous_release
 def test_worker_of_the_previous_release__results_and_cancellations_work(cluster, export, released):
     sent = {step: export.send(step) for step in ("value", "reject", "hang")}
     with worker_process(cluster, export.queue, processes=1, code=released):
@@ -167,7 +165,6 @@ def test_worker_of_the_previous_release__results_and_cancellations_work(cluster,
             export.result(sent["reject"])
 
 
-@previous_release
 def test_unique_id_from_the_previous_release__merges_only_the_same_task(cluster, export, released):
     program = (
         "import sys; from dss.client import sync; "
@@ -180,46 +177,6 @@ def test_unique_id_from_the_previous_release__merges_only_the_same_task(cluster,
         env=environment() | {"PYTHONPATH": str(released)}, text=True, timeout=60,
     ).split()  # fmt: skip
     assert export.with_options(unique_id="order-42").send("new") == older != other
-
-
-@previous_release
-def test_nodes_of_the_previous_release__tasks_work_and_lookups_say_why_not(
-    released, tmp_path, request, caplog
-):
-    old = Cluster(tmp_path / "data", (1, 1, 1), {"PYTHONPATH": str(released)})
-    request.addfinalizer(old.stop)
-    old.start()
-
-    async def scenario():
-        async with connect(old.endpoints()) as client:
-            worker = Worker(client)
-            queue = client.queue(worker.queue)
-
-            @worker.task("divide", retries=0, result_ttl=HOUR)
-            async def divide(by):
-                report_progress("dividing")
-                await asyncio.sleep(by / 2)  # Heartbeats carry the progress meanwhile.
-                return 1 / by
-
-            sent = await divide.send(4)
-            for call in (
-                queue.status(sent), queue.cancel(sent), queue.rerun(sent), divide.cancel(sent),
-                anext(queue.watch(sent)), anext(queue.history()), queue.create(history=HOUR),
-            ):  # fmt: skip
-                with pytest.raises(Conflict, match=r"older release.*upgrade all nodes"):
-                    await call
-            with pytest.raises(TimeoutError) as raised:
-                await divide.result(sent, wait=0)
-            assert raised.type is TimeoutError
-            async with running(worker):
-                with pytest.raises(TaskFailed, match="ZeroDivisionError"):
-                    await divide.result(await divide.send(0))
-                results = [divide.result(await divide.send(1)) for _ in range(5)]
-                assert await asyncio.gather(divide.result(sent), *results) == [0.25, *[1] * 5]
-                await counts(queue, acked=6, dead=1, expired=0)
-
-    run(scenario())
-    assert [one.levelname for one in caplog.records] == ["ERROR"], "only the dead letter is logged"
 
 
 def test_feature_level_6__each_kind_of_task_can_be_cancelled(tmp_path, request):

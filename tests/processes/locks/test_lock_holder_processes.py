@@ -1,4 +1,4 @@
-"""Lock holders' processes, campaigns and force-release by token, on new and on released nodes."""
+"""Lock holders' processes, campaigns and force-release by token."""
 
 import os
 import socket
@@ -10,7 +10,6 @@ import pytest
 
 from dss.client import sync
 from helpers.processes.dss_up import dss, environment, request
-from helpers.processes.fault_cluster import FaultCluster
 from helpers.waiting import wait_until
 
 FORKS = """
@@ -62,20 +61,3 @@ def test_forked_holder__is_shown_with_its_own_pid_and_broken_only_by_its_token(c
     assert parent.returncode == 0
     standby = standby_of(url, "standby")
     assert (standby["campaign"], standby["process"].endswith(f":{os.getpid()}")) == (True, True)
-
-
-@pytest.mark.smoke
-@pytest.mark.slow
-@pytest.mark.parametrize("released", ["b578516"], indirect=True)
-def test_rolling_upgrade__elections_work_and_no_node_ignores_the_token(released, tmp_path, request):
-    old = {"PYTHONPATH": str(released), "FEATURE_LEVEL_MAX": "newest"}
-    cluster = FaultCluster(tmp_path / "data", 3, role="lock", env=old)
-    request.addfinalizer(cluster.stop)
-    del cluster.env_of("lock-3")["PYTHONPATH"]
-    cluster.start()
-    for node in ("lock-1", "lock-3"):
-        url = cluster.url(node)
-        assert not standby_of(url, node).get("campaign")
-        with sync.connect(url) as client, client.lock("kept") as held:
-            refused = dss("lock", "break", "kept", "--token", str(held.token), "--endpoints", url)
-            assert "needs feature level 5" in refused.stderr
