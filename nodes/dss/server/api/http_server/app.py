@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from http import HTTPStatus
 from time import perf_counter
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -59,6 +59,7 @@ from dss.server.observe.resources import Resources
 from dss.server.observe.traffic import Traffic
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.transport.tls import Tls
+lazy from dss.server.api.http_server import openapi
 
 SHUTDOWN_S: Final = 2.0
 """How long open requests may take to finish at shutdown. It is short, so that long polls do not
@@ -214,8 +215,8 @@ def build_app(
         )
         app.router.add_route(route.method, route.path, handler)
     tokens = guard is not None
-    document = _built_once(lambda: _openapi().document(node_routes, tokens=tokens))
-    page = _built_once(lambda: _openapi().docs_page(node_routes, tokens=tokens))
+    document = _built_once(lambda: openapi.document(node_routes, tokens=tokens))
+    page = _built_once(lambda: openapi.docs_page(node_routes, tokens=tokens))
 
     async def metrics(request: web.Request) -> web.Response:
         body = await registry.scrape(scraped_queues(request.headers.get(AUTHORIZATION)))
@@ -309,13 +310,6 @@ def _add_console(
         return await (console.redirect if console.is_browser(request) else unmatched)(request)
 
     app.router.add_get("/", root)
-
-
-def _openapi() -> Any:
-    """Import the OpenAPI generator on first use, so that it does not slow a node's startup."""
-    from dss.server.api.http_server import openapi
-
-    return openapi
 
 
 def _built_once(build: Callable[[], bytes]) -> Callable[[], Awaitable[bytes]]:

@@ -40,7 +40,7 @@ STOP_TIMEOUT_S: Final = 5.0
 _BUSY_RETRY_S: Final = 0.005
 _VACUUM_PAGES: Final = 4_096
 """How many free pages one sweep returns to a full disk, which is 16 MiB."""
-_NO_SPACE: Final = object()
+_NO_SPACE: Final = sentinel("_NO_SPACE")
 """The outcome of a write that was refused because the disk is nearly full."""
 _FILE_GONE: Final = (
     "the file was deleted, moved or replaced. Put it back, or restart the cache nodes without it"

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from itertools import batched
 from typing import Any, Final
 
 from dss.base.control_keys import is_control_key
@@ -30,8 +31,7 @@ async def export(
     """Return the value or None for each key, but stop once the values fill a backup file."""
     found: list[SavedValue | None] = []
     size = 0
-    for start in range(0, len(keys), BACKUP_CACHE_READS_MAX):
-        some = keys[start : start + BACKUP_CACHE_READS_MAX]
+    for some in batched(keys, BACKUP_CACHE_READS_MAX, strict=False):
         reads = (_export_value(service, key, states) for key in some)
         for saved in await asyncio.gather(*reads, return_exceptions=True):
             if isinstance(saved, BaseException):

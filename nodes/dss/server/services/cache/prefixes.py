@@ -14,6 +14,7 @@ starts again, and makes one pass for each home, at the node that serves that hom
 """
 
 import zlib
+from itertools import batched
 from typing import Final, Literal
 
 from dss.base import limits
@@ -136,8 +137,8 @@ async def _without_task_state(
             kept += 1
         else:
             to_delete.append(name)
-    for start in range(0, len(ambiguous), READS_MAX):
-        reads = [(name, service.read(name.key)) for name in ambiguous[start : start + READS_MAX]]
+    for batch in batched(ambiguous, READS_MAX, strict=False):
+        reads = [(name, service.read(name.key)) for name in batch]
         for name, read in reads:
             result = await read
             if result.status == 404:

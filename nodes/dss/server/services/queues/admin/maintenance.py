@@ -20,6 +20,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from heapq import nlargest
+from itertools import batched
 from operator import itemgetter
 from typing import Final
 
@@ -198,8 +199,7 @@ class Maintenance:
         for _, partition, sequence in old:
             sequences.setdefault(partition, []).append(sequence)
         for partition, selected in sequences.items():
-            for at in range(0, len(selected), BATCH_ITEMS_MAX):
-                some = tuple(selected[at : at + BATCH_ITEMS_MAX])
+            for some in batched(selected, BATCH_ITEMS_MAX, strict=False):
                 await self._partitions.submit(partition, DropDead(queue, some))
 
     def _oldest_dead(self, queue: str, count: int) -> DeadLetterSummary:
