@@ -59,8 +59,11 @@ def _become_node(env: dict[str, str], log: str) -> None:
 
 def _serve() -> None:
     gc.disable()
-    importlib.import_module("dss.node")
-    roles = [f"dss.server.node.{role}_role" for role in ("cache", "lock", "queue")]
+    node = importlib.import_module("dss.node")
+    if Path(node.__file__).with_name("server").is_dir():
+        roles = [f"dss.server.node.{role}_role" for role in ("cache", "lock", "queue")]
+    else:  # 0.3.0 or older
+        roles = [f"dss.api.{service}.routes" for service in ("cache", "locks", "queues")]
     for module in (*roles, "redis.asyncio"):
         importlib.import_module(module)
     gc.freeze()

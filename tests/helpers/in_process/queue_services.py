@@ -31,6 +31,7 @@ from dss.server.services.metadata.service import MetadataService
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.service import QueueService
 from dss.server.transport.ports import Peer
+from dss.server.transport.reachability import REACH
 from helpers.fakes.transport import FakeTransport
 from helpers.waiting import until
 
@@ -278,6 +279,7 @@ class Node:
         self.peer = Peer(config.node_id, disk, "boot", world.level, config.role)
         self.consensus = FakeConsensus(world, config.node_id)
         self.transport = FakeTransport(self.peer, partial(world.reach, self.peer.node_id))
+        REACH.serve(self.transport, lambda _, others: list(filter(self.transport.peer, others)))
         if config.role == "lock":
             self.metadata = MetadataService(
                 self.consensus,

@@ -1,7 +1,6 @@
 """Upgrades, scaling, volume expansion and token rotation, under a quota and with client load."""
 
 import contextlib
-import json
 import secrets
 import subprocess
 
@@ -53,16 +52,6 @@ def uids(cluster):
 
 def node_uids(cluster):
     return {name: uid for name, uid in uids(cluster).items() if name.split("-")[-2] in ROLES}
-
-
-def replaced(kubectl, resource):
-    """Run `kubectl replace`. Return False if it conflicts with a write of the status."""
-    try:
-        return kubectl("replace", "-f", "-", stdin=json.dumps(resource))
-    except KubectlFailed as error:
-        if "has been modified" not in str(error):
-            raise
-        return False
 
 
 def members(cluster):

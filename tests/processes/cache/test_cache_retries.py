@@ -12,9 +12,6 @@ from helpers.processes.dss_up import request
 
 pytestmark = pytest.mark.slow
 
-COUNTER_TYPES = ("application/json", "text/plain; charset=utf-8")
-"""A home of the released version stores every counter as text. Neither type has a write log."""
-
 
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"], ids=["the client's node", "another node"])
 def test_home_is_killed__every_increment_counts_once(caches, home):

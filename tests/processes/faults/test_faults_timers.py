@@ -2,7 +2,6 @@
 
 import contextlib
 import time
-from pathlib import Path
 
 import pytest
 from fault_restarts import levels, rolling_restart
@@ -17,7 +16,6 @@ from helpers.processes.fault_cluster import FaultCluster
 
 pytestmark = pytest.mark.faults
 
-ROOT = Path(__file__).parents[3]
 HOUR_S = 3_600
 LATE_S = 5
 

@@ -1,4 +1,4 @@
-"""The `dss queue` commands that need the cache too, and tasks on nodes of an older release."""
+"""The `dss queue` commands that need the cache too."""
 
 import asyncio
 import json

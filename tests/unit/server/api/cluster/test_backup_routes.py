@@ -28,6 +28,7 @@ async def spilled_partition(world):
     hosts = [member.host for member in world.members.values()]
     machines = [QueueMachine(0) for _ in hosts]
     for host, machine in zip(hosts, machines, strict=True):
+        host.engine.hooks.unix_ms = lambda: 0  # The messages are numbered from 1.
         host.engine.payloads.budget_bytes = 0
         host.engine.payloads.file_bytes = 5_000
         host.engine.payloads.reader.chunk_bytes = 2_000

@@ -471,8 +471,9 @@ async def test_idempotency_key_of_a_wait__the_retry_joins_it(consensus, http, ap
     body = {"session": two, "wait_ms": 900}
     first = asyncio.create_task(keyed(http, "/v1/locks/a/acquire", body, "k"))
     await until(lambda: consensus.lock_machine.waiting)
+    index = consensus.index
     second = asyncio.create_task(keyed(http, "/v1/locks/a/acquire", body, "k"))
-    assert (await first)[1]["code"] == "superseded"
+    await until(lambda: consensus.index > index)
     assert consensus.lock_machine.waiting == 1
     await post(http, "/v1/locks/a/release", {"session": one, "token": held["token"]})
     response = await second

@@ -173,10 +173,12 @@ def test_response_to_an_earlier_process__does_not_match_an_equal_request_id() ->
 def test_requester_restarts__its_queued_requests_are_dropped_at_the_home() -> None:
     home = home_node()
     home.step([fx.SlotsAcquired({0: 0}), fx.LinkUp("b", "b0")], 0)
+    home.step([fx.Tick()], 5_000)  # The home announces that it serves.
     (read,) = home.step([fx.Read(1, "k")], 5_000)
     assert isinstance(read, fx.ReadStore)
     late = ms.GetExclusive("k", 1, "a1", 1, 1, 5_000, ms.PUT, b"lost with its sender")
-    assert home.step([fx.Receive("b", "b0", late), fx.LinkUp("b", "b1")], 5_001) == []
+    effects = home.step([fx.Receive("b", "b0", late), fx.LinkUp("b", "b1")], 5_001)
+    assert [type(effect.message) for effect in effects] == [ms.Hello, ms.Serving]
     (result,) = home.step([fx.StoreRead("k", read.txn, None)], 5_002)
     assert isinstance(result, fx.CacheResult), "and no write was begun"
 
@@ -300,6 +302,7 @@ def test_write_of_unknown_outcome__504_and_no_read_until_resolved() -> None:
 def test_value_expires_during_its_write__grant_has_a_negative_ttl() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
+    node.step([fx.Tick()], 5_000)  # The home announces that it serves.
     put = ms.GetExclusive("k", 1, "a1", 1, 1, 5_000, ms.PUT, b"w", "", 100)
     (write,) = node.step([fx.Receive("b", "b1", put)], 5_000)
     assert isinstance(write, fx.WriteStore)
@@ -333,6 +336,7 @@ def test_invalid_increment__error_names_the_cause(value: bytes, delta: int, reas
 def test_waited_too_long_for_a_busy_key__overloaded() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
+    node.step([fx.Tick()], 5_000)  # The home announces that it serves.
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"v")], 5_000)
     assert isinstance(write, fx.WriteStore)
     late = ms.GetExclusive("k", 1, "a1", 1, 1, 100, ms.PUT, b"w")
@@ -346,6 +350,7 @@ def test_waited_too_long_for_a_busy_key__overloaded() -> None:
 def test_home_loses_its_slot__withdraws_and_expires_its_own_copies() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
+    node.step([fx.Tick()], 5_000)  # The home announces that it serves.
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"v")], 5_000)
     assert isinstance(write, fx.WriteStore)
     node.step([fx.StoreWritten("k", write.txn)], 5_001)

@@ -295,11 +295,8 @@ def test_stream_breaks__the_wait_ends_unless_another_node_took_it_over(comes_bac
         waiting(consensus, sink, locks, seq=1)
         if comes_back:  # before this node notices that the stream is broken
             locks.submit_stream(ListSink(), requests_of([acquire(1, 2, wait_ms=30_000, seq=1)]))
-            assert sink.responses[4][1]["code"] == "superseded"
         consensus.now_ms = 500
         locks.stream_ended(sink, unanswered)
-        if comes_back:
-            unanswered.pop(4)  # as api.locks.stream.LockStream.respond does
         await asyncio.sleep(0.05)
         assert consensus.lock_machine.waiting == (1 if comes_back else 0)
 

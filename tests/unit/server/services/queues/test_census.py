@@ -15,7 +15,6 @@ def check(service):
     machines = census._partitions.all_machines()
     assert census.overhead_bytes == sum(machine.overhead_bytes for machine in machines)
     assert set(census.filled) == {machine for machine in machines if not machine.is_empty}
-    assert census.without_files == {machine for machine in machines if not machine.can_spill}
     return census
 
 

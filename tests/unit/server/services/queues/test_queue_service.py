@@ -526,12 +526,12 @@ def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
                 reply(200, msgspec.msgpack.encode(response))
 
         handlers = world.nodes["queue-2"].transport.calls
-        handlers[REACH.name] = report_reach
+        original, handlers[REACH.name] = handlers[REACH.name], report_reach
         await asyncio.sleep(0.05)
         lead_all(world, "queue-1")
         await until(lambda: led("queue-3") == {"queue-3": None})
         assert led("queue-2") == {"queue-1": None}
-        del handlers[REACH.name]
+        handlers[REACH.name] = original
         await until(lambda: led("queue-2") == {"queue-2": None})
 
     run_with_services(scenario)

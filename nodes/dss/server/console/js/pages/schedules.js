@@ -97,7 +97,7 @@ function forget(schedule) {
 
 function runNow({ key, queue, name, request }, onSent) {
   if (!request) {
-    const why = "Its worker has stored no request for it, for example because its arguments are too large";
+    const why = "Its arguments are too large, or its worker has not stored them yet";
     return html`<button type="button" disabled title=${why}>Run now</button>`;
   }
   async function run() {

@@ -376,7 +376,7 @@ def test_max_bytes__counts_bodies_headers_and_keys_of_one_queue():
 def test_move_to_a_node_without_capacity__waits_until_it_has_some():
     async def scenario(world, services):
         partition, _ = (await send(services[0], "jobs", LARGE)).body
-        services[1].capacity.resources.disk_free = DISK_RESERVE_BYTES + 2 * MIB
+        services[1].capacity.resources.disk_free = DISK_RESERVE_BYTES + MIB
         await asyncio.sleep(1)
         with pytest.raises(DssError, match="queue-2 has too little disk left for a replica"):
             services[0].admission.check_move("queue-2", partition)
