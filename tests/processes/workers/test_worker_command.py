@@ -199,7 +199,7 @@ def test_wrong_target__is_a_usage_error_with_advice(tmp_path, target, message):
 
 
 RELEASED = """
-import sys
+import os, sys
 from dss.client import sync
 
 worker = sync.Worker(sync.connect(sys.argv[1]), queue=sys.argv[2])
@@ -209,7 +209,7 @@ def relay(text, *, times):
     relay.with_options(queue=sys.argv[2] + "-back").send(text * times, times=1)
     worker.stop()
 
-assert not hasattr(sync, "Retry"), "this is not the released SDK"
+assert sync.__file__.startswith(os.environ["PYTHONPATH"]), "this is not the released SDK"
 worker.run()
 """
 

@@ -477,7 +477,7 @@ async def test_idempotency_key_of_a_wait__the_retry_joins_it(consensus, http, ap
     assert consensus.lock_machine.waiting == 1
     await post(http, "/v1/locks/a/release", {"session": one, "token": held["token"]})
     response = await second
-    assert response[0] == 200
+    assert (response[0], await first) == (200, response)
     assert await keyed(http, "/v1/locks/a/acquire", body, "k") == response
     assert consensus.lock_machine.held == 1
 
