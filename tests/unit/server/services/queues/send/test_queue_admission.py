@@ -384,9 +384,7 @@ def test_move_to_a_node_without_capacity__waits_until_it_has_some():
         services[1].capacity.resources.disk_free = 2**40
         for _ in range(5):
             partition, _ = (await send(services[0], "jobs", Message(LARGE.body, key="k"))).body
-        # This node has 8 MiB left, but the replica would also be its largest partition.
-        services[2].capacity.resources.memory_limit = 80 * MIB
-        services[2].partitions.all_machines = list
+        services[2].capacity._memory = lambda *_: Usage(1, 1)
         await asyncio.sleep(1)
         with pytest.raises(DssError, match="queue-3 has too little memory"):
             services[0].admission.check_move("queue-3", partition)
