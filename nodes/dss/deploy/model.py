@@ -83,7 +83,7 @@ class DSSCluster(SpecSection, frozen=True, kw_only=True):
             ge=0,
             le=1_000,
             description="Caps the data's feature level, so that you can roll back to the previous "
-            "image. 0 means no cap.",
+            "image. It must be at least 7, or 0 for no cap.",
         ),
     ] = 0
     lock: LockSpec = LockSpec()

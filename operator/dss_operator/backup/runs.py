@@ -4,7 +4,6 @@ The backup container decides the result. The Job's conditions are not enough, be
 never exits keeps its pod running, and Kubernetes then neither completes nor retries the Job.
 """
 
-import re
 from collections.abc import Sequence
 from typing import Final, Literal
 
@@ -18,10 +17,6 @@ from dss_operator.state import Object, owner_uid
 MESSAGE_CHARS_MAX: Final = 600
 STOP_DEADLINE_S: Final = 1
 """The `activeDeadlineSeconds` that stops a pod now, but keeps its status and logs."""
-_RETENTION_FAILED: Final = re.compile(
-    r"/(?P<name>[^/ ]+) is complete, but older backups were not deleted: (?P<cause>.+)"
-)
-"""Matches the error with which older node images exit after storing a backup."""
 
 
 class Run(msgspec.Struct, kw_only=True):
@@ -173,9 +168,6 @@ def _problem(pod: Object, ended: Object, line: _Line) -> str:
 def _last_line(text: str) -> _Line:
     line = text.strip().rpartition("\n")[2]
     try:
-        parsed = msgspec.json.decode(line, type=_Line)
+        return msgspec.json.decode(line, type=_Line)
     except msgspec.DecodeError:
         return _Line(message=line)
-    if parsed.code == "retention_failed" and (match := _RETENTION_FAILED.search(parsed.message)):
-        return _Line(name=match["name"], retention_error=match["cause"])
-    return parsed

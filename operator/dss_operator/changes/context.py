@@ -115,18 +115,6 @@ class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
         unresponsive = [member for member in self.addresses() if not await self.responds(member)]
         return f"{', '.join(unresponsive)} did not report a feature level" if unresponsive else ""
 
-    async def below_level(self, level: int) -> list[str]:
-        """Return the members that do not support feature level `level`, according to their status.
-
-        A feature level is a version of the nodes' replicated behaviour.
-        """
-        statuses = await self.poll()
-        return [
-            m
-            for m, a in sorted(statuses.items())
-            if a.body and a.body.get("feature_level", 1) < level
-        ]
-
     def __repr__(self) -> str:
         return repr_without(self, "token")
 

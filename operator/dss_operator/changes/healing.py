@@ -10,7 +10,6 @@ replacement (replacement.py). Prometheus gets a new volume too, and loses its hi
 from collections.abc import Iterator
 from typing import Final
 
-from dss.base.levels import MEMBERSHIP_LEVEL
 from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.machines import (
@@ -204,8 +203,6 @@ async def reason_data_is_needed(context: ReconcileContext, component: str, membe
         return ""  # the cached values are also in the backing store
     if not tolerated_failures(with_current_members(context.spec, context.observed), component):
         return "it has the only copy of its data"
-    if component == "queue" and await context.below_level(MEMBERSHIP_LEVEL):
-        return f"below feature level {MEMBERSHIP_LEVEL} an empty queue node cannot rejoin"
     count = replicas_of(context.observed, f"{context.ref.name}-{component}")
     others = [each for each in member_ids(component, count) if each != member]
     # Skip members in transit, which may be waiting for this one. Their votes are checked below.

@@ -13,7 +13,6 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
-from dss.base.levels import MEMBERSHIP_LEVEL
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.replacer import QUEUE_NODES
 from dss_operator.clients.node_client import NodeClient, NodeError
@@ -38,17 +37,15 @@ async def adopt_layout(
     address = context.addresses().get(leader)
     if after != stages or not address:
         return after
-    # Older nodes can neither list nor change queue nodes.
-    if not await context.below_level(MEMBERSHIP_LEVEL):
-        try:
-            view = await nodes.get(address, QUEUE_NODES, context.token)
-        except NodeError:
-            return after
-        replicas = {row["node_id"]: row["partitions"] for row in view["nodes"] if row["partitions"]}
-        count = _highest(replicas)
-        # With fewer replicas than nodes, the last nodes are empty in any cluster.
-        if count > stages["queue"].pods or sum(replicas.values()) >= stages["queue"].pods:
-            after["queue"] = _with_members(stages["queue"], count)
+    try:
+        view = await nodes.get(address, QUEUE_NODES, context.token)
+    except NodeError:
+        return after
+    replicas = {row["node_id"]: row["partitions"] for row in view["nodes"] if row["partitions"]}
+    count = _highest(replicas)
+    # With fewer replicas than nodes, the last nodes are empty in any cluster.
+    if count > stages["queue"].pods or sum(replicas.values()) >= stages["queue"].pods:
+        after["queue"] = _with_members(stages["queue"], count)
     if after == stages:
         await _record_partitions(context, stages["queue"])
     return after
@@ -77,8 +74,6 @@ async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, s
         return _with_members(stage, count | 1), leader  # the number of lock pods is always odd
     if not leader or count == stage.pods:
         return stage, leader
-    if await context.below_level(MEMBERSHIP_LEVEL):
-        return replace(stage, pods=count | 1), leader  # scaling.py refuses to add the others
     return _with_members(stage, count), leader
 
 

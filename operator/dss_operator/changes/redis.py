@@ -15,7 +15,6 @@ A cache node with the single URL does not wait for the standby, so no such node 
 are two servers. rollout.py restarts the pods within each stage.
 """
 
-from dss.base.levels import PAIR_LEVEL
 from dss.deploy.kube.names import REDIS_SERVERS, RedisStage, service_host
 from dss.deploy.kube.nodes import uses_pair_url
 from dss.deploy.kube.redis import has_pair_settings
@@ -25,7 +24,6 @@ from dss_operator.changes.context import ReconcileContext
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import PVCS, Kube
 from dss_operator.clients.node_client import NodeClient, NodeError, member_of
-from dss_operator.observe.members import data_level
 from dss_operator.observe.redis_pair import (
     FIRST,
     SECOND,
@@ -51,8 +49,7 @@ def current_stage(resource: Resource, observed: Observed) -> RedisStage:
     if _pvc(observed, spec.name, SECOND):
         return "paired"
     is_new = not ever_ready(resource) and not _pvc(observed, spec.name, FIRST)
-    is_capped = 0 < spec.feature_level_max < PAIR_LEVEL
-    return "paired" if is_new and not is_capped and spec.redis.replicas != 1 else "single"
+    return "paired" if is_new and spec.redis.replicas != 1 else "single"
 
 
 async def switch_over(context: ReconcileContext, nodes: NodeClient, server: str) -> str:
@@ -108,7 +105,7 @@ class RedisStep:
             return stage
         await context.poll()  # the status must not combine new pods with old roles
         # A new cluster starts as a pair before its image and certificates are known.
-        unusable = "" if context.ever_ready or stage == "single" else await self._obstacle()
+        unusable = "" if context.ever_ready or stage == "single" else self._obstacle()
         if unusable and self._has_retained_second_volume():
             context.findings.refused.append(f"the volumes hold a Redis pair, but {unusable}")
             return stage
@@ -143,15 +140,13 @@ class RedisStep:
         context = self._context
         if any(reason == "Upgrading" for reason, _ in context.findings.in_progress):
             return "single", "waiting for the upgrade to finish"
-        if obstacle := await self._obstacle():
+        if obstacle := self._obstacle():
             context.findings.refused.append(f"spec.redis.replicas: {obstacle}, or set it to 1")
             return "single", ""
         if not context.ever_ready:
             return "single", "the cluster must be ready first"
         if unresponsive := await context.describe_unresponsive():
             return "single", unresponsive
-        if data_level(await context.poll()) < PAIR_LEVEL:
-            return "single", f"waiting for feature level {PAIR_LEVEL}"
         if not self._has_loaded_certificate:
             return "single", "waiting for Redis to load its certificate"
         return "preparing", "the cache nodes are restarting"
@@ -182,14 +177,9 @@ class RedisStep:
             await self._kube.delete(PVCS, context.ref.namespace, meta["name"], uid=meta["uid"])
         return "reverting", "the cache nodes and Redis are restarting"
 
-    async def _obstacle(self) -> str:
+    def _obstacle(self) -> str:
         """Return why this cluster cannot use a pair, with the remedy, or "" if nothing is known."""
         context, ref = self._context, self._context.ref
-        if 0 < context.spec.feature_level_max < PAIR_LEVEL or await context.below_level(PAIR_LEVEL):
-            return (
-                f"a pair needs feature level {PAIR_LEVEL}: upgrade spec.image without "
-                "featureLevelMax"
-            )
         identities = mounted_certificates(context.observed, ref.name, ("redis",)).identities
         if identities and (secret := context.spec.tls.secret_of("redis")):
             hosts = tuple(service_host(ref, server) for server in REDIS_SERVERS)

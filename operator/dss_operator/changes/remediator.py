@@ -236,7 +236,7 @@ class Remediator:
     async def _report_restart(self, action: Action, peer: Target) -> None:
         """Add a restart to a peer's Raft events, which the console shows.
 
-        A failure is only logged. A node of an older release lacks the route.
+        A failure is only logged.
         """
         body = action.restart_report("dss-operator")
         try:

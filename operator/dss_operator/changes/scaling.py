@@ -17,7 +17,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dss.base.levels import MEMBERSHIP_LEVEL
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.replacer import LOCK_NODES, QUEUE_NODES
 from dss_operator.changes.rollout import tolerated_failures
@@ -54,13 +53,6 @@ async def scale(
         progress = f"the {stage.pods - stage.in_transit} existing members must be ready first"
     elif upgrading and not stage.in_transit:
         progress = "waiting for the upgrade to finish"
-    elif old := await context.below_level(MEMBERSHIP_LEVEL):
-        findings.refused.append(
-            f"spec.{role}.replicas: a change needs feature level {MEMBERSHIP_LEVEL}, and "
-            f"{old[0]} does not support it: upgrade without featureLevelMax, "
-            f"or revert to {stage.pods}"
-        )
-        return stage
     elif not stage.in_transit and (unresponsive := await context.describe_unresponsive()):
         progress = unresponsive
     elif stage != with_transit:

@@ -49,8 +49,6 @@ class SecretCache:
         context: ReconcileContext,
         tokens: list[TokenSpec],
         rotated: dict[str, str],
-        *,
-        viewers: bool,
     ) -> list[Object]:
         """Render the Secrets with the known values, and generate the missing ones.
 
@@ -63,9 +61,7 @@ class SecretCache:
             for name in secret_names(self._cluster)
         }
         known[f"{self._cluster}-tokens"] |= rotated
-        secrets = render_secrets(
-            context.spec, context.ref, known, self._new_secret, tokens, viewer=viewers
-        )
+        secrets = render_secrets(context.spec, context.ref, known, self._new_secret, tokens)
         self._rendered = {obj["metadata"]["name"]: decoded_secret(obj) for obj in secrets}
         return secrets
 

@@ -96,15 +96,6 @@ def _obstacle_to_allow(
     """Return why the nodes cannot get TLS yet, or "" if they can."""
     if any(reason == "Upgrading" for reason, _ in context.findings.in_progress):
         return "waiting for the upgrade to finish"
-    # The route that reports on TLS came with the same release as TLS itself.
-    if old := [
-        m for m, error in reports.items() if isinstance(error, NodeError) and error.no_route
-    ]:
-        context.findings.refused.append(
-            f"spec.tls.enabled: {old[0]} runs a release without TLS: upgrade spec.image, or set "
-            "the field to false"
-        )
-        return "the nodes need an upgrade"
     if not has_certificates:
         return "waiting for the certificates"
     silent = [member for member in _members(context) if not isinstance(reports.get(member), dict)]

@@ -15,21 +15,18 @@ import msgspec
 
 from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
-from dss.base.levels import MANY_TOKENS_LEVEL, VIEWER_LEVEL
 from dss.base.limits import AUTH_TOKENS_MAX, KIB
 from dss.deploy.kube.secrets import TOKENS, sha256_of
-from dss.deploy.model import ROLES
 from dss.deploy.spec import TokenSecret
 from dss.server.common.internal_limits import SETTING_FILE_BYTES_MAX
 from dss.server.config.nodes import TokenSpec
 from dss.server.config.scopes import Rule, Scope, rules_problem
-from dss.server.config.tokens import VIEWER, parse_time, parse_tokens
-from dss_operator.changes.context import ReconcileContext, member_ids
+from dss.server.config.tokens import parse_time, parse_tokens
+from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.token_rotation import TokenRotation
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import SECRETS, Kube
 from dss_operator.clients.node_client import NodeClient, all_accept
-from dss_operator.observe.members import data_level
 from dss_operator.plan.plan import decoded_secret
 
 TOKEN_CHARS: Final = range(16, 1_025)
@@ -52,61 +49,11 @@ class Capacity(NamedTuple):
 
 
 CAPACITY: Final = Capacity(AUTH_TOKENS_MAX - len(TOKENS), SETTING_FILE_BYTES_MAX - KIB)
-OLD_CAPACITY: Final = Capacity(100 - len(TOKENS), 63 * KIB)
-"""The capacity below MANY_TOKENS_LEVEL. Such a node cannot start with a longer list."""
 NEW_USER_SHARE: Final = 0.9
 ROTATION_SHARE: Final = 0.95
 """How far new DSSUsers, and then their rotations, may fill the list. The rest is the cluster's."""
 SECRET_TOKENS_MAX: Final = CAPACITY.tokens // 2
 """The most tokens in `spec.auth.tokenSecrets`, so that all of them can be rotated at once."""
-
-
-async def supports_viewers(context: ReconcileContext, *, generated: bool) -> bool:
-    """Return True if the nodes may be given tokens with the viewer role, a scope or an expiry.
-
-    A node of an older release rejects a token list that has such a token, and then cannot start.
-    So every node must support them, and the data must be at VIEWER_LEVEL. From then on, the
-    operator refuses older images, so a node that is down later need not be polled.
-
-    Args:
-        generated: True if the cluster already has its generated viewer token.
-    """
-    if not context.spec.auth.enabled:
-        return False
-    if not await _supports(context, VIEWER_LEVEL, in_use=generated):
-        return False
-    if not generated and not context.spec.paused:
-        context.findings.in_progress.append(("NewTokens", "generating the viewer token"))
-    return True
-
-
-async def _supports(context: ReconcileContext, level: int, *, in_use: bool) -> bool:
-    """Return True if the data and all nodes are at `level`. `in_use` means that they once were."""
-    if in_use and context.status.get("featureLevel", 0) >= level:
-        return True
-    members = {member for role in ROLES for member in member_ids(role, context.spec.replicas(role))}
-    if not members <= context.addresses().keys():
-        return False
-    statuses = await context.poll()
-    levels = [(status.body or {}).get("feature_level", 0) for status in statuses.values()]
-    return bool(min([data_level(statuses), *levels]) >= level)
-
-
-def _needs_new_nodes(token: TokenSpec) -> bool:
-    return token.role == VIEWER or token.allow is not None or token.until is not None
-
-
-def _has_new_nodes(context: ReconcileContext, in_use: list[TokenSpec]) -> bool:
-    """Return True if the nodes can be taken to support all tokens, although they have not said so.
-
-    The nodes of a restored or recreated cluster serve clients before all of them can be polled. If
-    the operator waited for that, they would refuse tokens that applications are using.
-    """
-    if 0 < context.spec.feature_level_max < VIEWER_LEVEL:
-        return False
-    if context.spec.restore_from.path and not context.ever_ready:
-        return True
-    return any(_needs_new_nodes(token) for token in in_use if token.name not in TOKENS)
 
 
 def _listed_tokens(context: ReconcileContext) -> list[TokenSpec]:
@@ -167,20 +114,14 @@ def _candidates(
     return [(token, 1.0)]
 
 
-async def _fit(
-    context: ReconcileContext, requested: list[TokenSpec], listed: list[TokenSpec]
-) -> tuple[list[TokenSpec], str]:
+def _fit(requested: list[TokenSpec], listed: list[TokenSpec]) -> tuple[list[TokenSpec], str]:
     """Return the tokens that the nodes can hold, and the reason for omitting any others.
 
     A new token, or one with a new scope, never displaces a token that is in use.
     """
-    if OLD_CAPACITY.holds(len(requested), _size(*requested), NEW_USER_SHARE):
+    if CAPACITY.holds(len(requested), _size(*requested), NEW_USER_SHARE):
         return requested, ""
     listed = [token for token in listed if token.name not in TOKENS]
-    capacity, advice = OLD_CAPACITY, f", or run every node at feature level {MANY_TOKENS_LEVEL}"
-    is_long = not OLD_CAPACITY.holds(len(listed), _size(*listed))
-    if is_long or await _supports(context, MANY_TOKENS_LEVEL, in_use=False):
-        capacity, advice = CAPACITY, ""
     by_hash, owners = {token.sha256: token for token in listed}, {*map(owner_of, listed)}
 
     def rank(token: TokenSpec) -> int:
@@ -190,12 +131,12 @@ async def _fit(
     size = 0
     for token in sorted(requested, key=rank):
         for entry, share in _candidates(token, by_hash.get(token.sha256), owners):
-            if capacity.holds(len(kept) + 1, total := size + _size(entry), share):
+            if CAPACITY.holds(len(kept) + 1, total := size + _size(entry), share):
                 kept[token], size = entry, total
                 break
     return [kept[token] for token in requested if token in kept], (
-        f"the cluster's token list is limited to {capacity.tokens} tokens and "
-        f"{capacity.size // KIB} KiB: use fewer tokens or prefixes{advice}"
+        f"the cluster's token list is limited to {CAPACITY.tokens} tokens and "
+        f"{CAPACITY.size // KIB} KiB: use fewer tokens or prefixes"
     )
 
 
@@ -255,40 +196,29 @@ class UserTokens:
         return users
 
     async def reconcile(
-        self, context: ReconcileContext, rotation: TokenRotation, *, viewers: bool
+        self, context: ReconcileContext, rotation: TokenRotation
     ) -> list[TokenSpec]:
         """Return the additional API tokens that the nodes must accept.
 
         The list includes tokens that were removed less than `spec.auth.overlapSeconds` ago. May
         raise ApiError.
-
-        Args:
-            viewers: False to withhold the tokens that have the viewer role, a scope or an expiry.
         """
         users = self.load(context)
         if not context.spec.auth.enabled:
             return []
         listed = list(users.listed.values())
         in_use = list(({t.sha256: t for t in users.inherited} | users.listed).values())
-        viewers = viewers or _has_new_nodes(context, in_use)
         present = await self._read(context)
-        if not viewers and any(map(_needs_new_nodes, present.values())):
-            present = {value: each for value, each in present.items() if not _needs_new_nodes(each)}
-            if context.ever_ready:
-                problem = (
-                    "the viewer tokens of spec.auth.tokenSecrets are ignored, as are those with "
-                    "allow or until, until every node is ready and runs at feature level "
-                    f"{VIEWER_LEVEL} or higher"
-                )
-                context.findings.degraded.append(("TokensUnusable", problem))
         own = list(present.values())
-        declared = [each for each in users.declared if viewers or not _needs_new_nodes(each)]
-        needed = f"every node must first be ready at feature level {VIEWER_LEVEL} or higher"
-        omitted = {each.sha256: needed for each in {*users.declared} - {*declared}}
-        requested = [*own, *rotation.pending, *_retiring(context, listed, own, rotation), *declared]
-        tokens, problem = await _fit(context, requested, in_use)
+        requested = [
+            *own,
+            *rotation.pending,
+            *_retiring(context, listed, own, rotation),
+            *users.declared,
+        ]
+        tokens, problem = _fit(requested, in_use)
         dropped = {*requested} - {*tokens}
-        users.omitted = omitted | {token.sha256: problem for token in dropped}
+        users.omitted = {token.sha256: problem for token in dropped}
         if count := len(dropped.intersection([*own, *rotation.pending])):
             message = f"the last {count} tokens are ignored, because {problem}"
             context.findings.degraded.append(("TokensUnusable", message))

@@ -11,11 +11,11 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from dss.base.levels import TLS_LEVEL
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.rollout import generation_unobserved, is_outdated, is_rolling
-from dss_operator.changes.tls_mode import pod_modes, template_modes
+from dss_operator.changes.support import RELEASE_MIN
 from dss_operator.changes.trial import Release, end_trial, try_image
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import Kube
@@ -59,9 +59,7 @@ async def upgrade(
         tried = await try_image(context, kube)
         if isinstance(tried, str):
             progress = tried
-        elif problem := upgrade_refusal(
-            tried, level_max, await context.poll(), context.status
-        ) or _tls_refusal(context, tried):
+        elif problem := upgrade_refusal(tried, level_max, await context.poll(), context.status):
             back = f"{stages[role].image} with featureLevelMax {stages[role].level_max}"
             findings.refused.append(f"spec.image: {image} {problem}; revert to {back}")
             return after
@@ -89,6 +87,8 @@ def upgrade_refusal(
     """Return why the cluster must not be upgraded or downgraded to `new`, or "" if it may be."""
     if new.failure:
         return f"is not a DSS node image ({new.failure})"
+    if new.level < SERVED_LEVEL_MIN:
+        return f"is release {new.version}, but this operator needs {RELEASE_MIN} or later"
     if level_max > new.level:
         return f"supports feature level {new.level}, less than spec.featureLevelMax"
     level = max(data_level(statuses), status.get("featureLevel", 0))  # all members may be down
@@ -104,13 +104,6 @@ def upgrade_refusal(
             return (
                 f"is release {new.version}, but {running} is running: do not skip a minor release"
             )
-    return ""
-
-
-def _tls_refusal(context: ReconcileContext, new: Release) -> str:
-    modes = pod_modes(context.observed) | template_modes(context.observed, context.ref.name)
-    if new.level < TLS_LEVEL and modes - {"off"}:
-        return "is a release without TLS, and can run only after spec.tls.enabled is false"
     return ""
 
 

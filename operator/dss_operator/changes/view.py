@@ -16,8 +16,6 @@ class ClusterView(msgspec.Struct, frozen=True, kw_only=True):
 
     ref: ClusterRef
     auth: AuthSpec
-    feature_level: int
-    """The level that both the data and all queue nodes have reached."""
     partitions: int
     ca_bundle: str
     addresses: dict[str, str]
@@ -44,12 +42,10 @@ def current_view(
 ) -> ClusterView:
     """Return the view of a cluster, even if its nodes have not started."""
     bundle = context.observed.owned.get(("ConfigMap", bundle_name(context.ref.name)), {})
-    level, queue = context.status.get("featureLevel", 0), context.status.get("queue", {})
-    levels = [member.get("featureLevel", level) for member in queue.get("members", ())]
+    queue = context.status.get("queue", {})
     return ClusterView(
         ref=context.ref,
         auth=context.spec.auth,
-        feature_level=min([level, *levels]),
         partitions=queue.get("partitions", context.spec.queue.partitions),
         ca_bundle=(bundle.get("data") or {}).get(BUNDLE, ""),
         addresses=context.addresses(),

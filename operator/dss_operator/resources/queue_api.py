@@ -5,8 +5,6 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from dss.base.error_text import is_unknown_field
-from dss.base.levels import HISTORY_LEVEL
 from dss.base.limits import LIST_ITEMS_MAX, QUEUES_MAX
 from dss.base.names import has_dot_segment
 from dss.deploy.resource_specs import camel_case
@@ -97,6 +95,4 @@ def _path(name: str) -> str:
 
 def _with_spec_path(refusal: str) -> str:
     """Replace the HTTP API's name for a refused setting with its path in the resource."""
-    if is_unknown_field(refusal) and "history_" in refusal:
-        return f"a history needs feature level {HISTORY_LEVEL}: upgrade the cluster first"
     return re.sub(r"^field '([\w.]+)'", lambda m: f"spec.settings.{camel_case(m[1])}", refusal)

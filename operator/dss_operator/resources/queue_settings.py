@@ -4,7 +4,6 @@ import json
 import re
 from typing import Any, Final
 
-from dss.base.levels import ENFORCED_LEVEL
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS, RATE_DEFAULTS
 from dss.deploy.resource_specs import KEPT_IF_REMOVED, DSSQueueSpec, camel_case
 from dss_operator.resources.common import Item, NotReady
@@ -13,10 +12,6 @@ from dss_operator.state import Object
 FLOW_CONTROL: Final = ("fair", "rate", "max_in_flight", "key_rate", "key_max_in_flight")
 HISTORY: Final = ("history_ms", "history_max_bytes")
 _REMEDIES: Final = {
-    "which cannot be changed: create another queue": (
-        f"which can change only from feature level {ENFORCED_LEVEL}. Upgrade the cluster, or "
-        "declare a second queue, move the senders to it, and let this one drain"
-    ),
     "Create a new queue without the `partitions` setting": "It waits for `partitions`",
     "dead-letter queue: choose another": (
         "dead-letter queue: declare `ordered: false` for it, or choose another"

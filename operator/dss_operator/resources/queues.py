@@ -1,8 +1,7 @@
 """Applies the DSSQueues of one cluster through its queue nodes.
 
 The queue setting `managed` names the resource and its settings, which the nodes then keep whatever
-a worker requests. Nodes below MANAGED_LEVEL lack that setting, so there drift is only reverted.
-From ENFORCED_LEVEL, it also lets the resource change `ordered` and `partitions` of a queue that a
+a worker requests. It also lets the resource change `ordered` and `partitions` of a queue that a
 worker has created first, and makes the nodes recreate a queue that is deleted.
 
 Only a resource with `reclaim: Delete` has a finalizer, or else leaves a tombstone (deletions.py).
@@ -13,7 +12,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-from dss.base.levels import ENFORCED_LEVEL, MANAGED_LEVEL
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS
 from dss.deploy.resource_specs import QUEUE_KIND, DSSQueueSpec, camel_case
 from dss.server.config.tokens import CLIENT
@@ -48,9 +46,7 @@ FINALIZER: Final = "dss.io/delete-queue"
 RETAIN_ADVICE: Final = ". To keep the queue instead of waiting, set spec.reclaim to Retain"
 _STRUCTURE: Final = ("ordered", "partitions")
 _REFUSABLE: Final[tuple[str, ...]] = (*_STRUCTURE, *FLOW_CONTROL, *HISTORY, "dead_letter_queue")
-"""The settings that the nodes may refuse because of a queue's messages, of other queues, or of the
-feature level.
-"""
+"""The settings that the nodes may refuse because of a queue's messages or of other queues."""
 
 
 async def set_finalizer(kube: Kube, item: Item, *, present: bool) -> None:
@@ -113,7 +109,7 @@ class Queues:
         for name in sorted(owners, key=lambda n: "deadLetterQueue" in owners[n].field("settings")):
             async with owners[name].reporting():
                 await self._apply(owners[name], name)
-        if view.feature_level >= MANAGED_LEVEL and not unreadable:
+        if not unreadable:
             with suppress(NotReady):  # the next resync retries
                 await self._release_except(claims)
 
@@ -149,8 +145,7 @@ class Queues:
 
     async def _delete(self, item: Item, name: str) -> None:
         managed = (await self._api.get(name)).get("managed") or {}
-        is_recorded = self._view.feature_level >= MANAGED_LEVEL
-        if item.is_tombstone and is_recorded and managed.get("by") != str(item):
+        if item.is_tombstone and managed.get("by") != str(item):
             return  # Another operator has handled the deletion, and a sender recreated the queue.
         if managed.get("enforced"):  # The nodes would create the queue again.
             await self._api.patch(name, {"managed": managed | {"enforced": False}})
@@ -158,7 +153,6 @@ class Queues:
         self._orphaned_at.pop(name, None)
 
     async def _apply(self, item: Item, name: str) -> None:
-        level = self._view.feature_level
         declared = declared_settings(item.parse(DSSQueueSpec))
         target = declared.get("dead_letter_queue")
         if problem := admission_problem(self._view, item.namespace, CLIENT, filter(None, [target])):
@@ -171,11 +165,9 @@ class Queues:
         conflicts = undeclared_conflicts(desired, live)
         possible = {key: value for key, value in desired.items() if key not in conflicts}
         body = _changes(before, possible)
-        managed: Object = {"by": str(item), "settings": self._frozen(item, declared, conflicts)}
-        if level >= ENFORCED_LEVEL or (live.get("managed") or {}).get("enforced"):
-            managed["enforced"] = True
-        can_manage = level >= MANAGED_LEVEL or "managed" in live
-        if can_manage and (body or live.get("managed") != managed):
+        frozen = self._frozen(item, declared, conflicts)
+        managed = {"by": str(item), "settings": frozen, "enforced": True}
+        if body or live.get("managed") != managed:
             # Until the queue is managed, a worker may change any setting after it has been read.
             body = possible | {"managed": managed}
         after = before
@@ -224,7 +216,7 @@ class Queues:
         except Refusal as refusal:
             if not refusal.is_conflict:
                 raise
-        # A new queue takes its structure at once, because older nodes cannot change it later.
+        # A new queue takes its structure at once, because its first messages may prevent a change.
         separate = [key for key in _REFUSABLE if key in body and (live or key not in _STRUCTURE)]
         safe = {key: value for key, value in body.items() if key not in separate}
         if not live or _changes(self._complete(live), safe):

@@ -13,7 +13,6 @@ from http import HTTPStatus
 
 import msgspec
 
-from dss.base.levels import ENFORCED_LEVEL
 from dss.base.redaction import repr_without
 from dss.deploy.kube.secrets import sha256_of
 from dss.deploy.resource_specs import DSSUserSpec
@@ -395,8 +394,7 @@ def _rights_of(view: ClusterView, item: Item, spec: DSSUserSpec) -> TokenSpec:
         allow = tuple(Rule(tuple(rule.actions), tuple(rule.prefixes)) for rule in spec.allow)
     elif limit := limit_of(view, item.namespace):
         allow = (Rule(("*",), tuple(limit.prefixes)),)
-    # Older nodes refuse a token list that has this field.
-    is_limited = has_quota(view, item.namespace) and view.feature_level >= ENFORCED_LEVEL
+    is_limited = has_quota(view, item.namespace)
     rights = TokenSpec(id_of(item), "", spec.role, allow, declared_queues_only=is_limited)
     if denial := _rights_problem(view, item.namespace, rights):
         raise NotReady("Forbidden", denial)

@@ -244,11 +244,3 @@ def test_lone_primary__cannot_be_evicted_and_its_loss_needs_a_forced_promotion(k
     wait_until("the report", lambda: cluster.condition("Degraded", "reason") == "StoreDataLost")
     assert cluster.api("GET", "/v1/cache/old", role="cache").body == b"1"
     cluster.close()
-
-
-def test_new_cluster_with_a_released_image__gets_one_redis(kubectl, namespace):
-    image = require_env("E2E_UNPAIRED_NODE_IMAGE", "a new cluster runs a release without the pair")
-    cluster = Cluster(kubectl, "old", namespace)
-    cluster.apply(small_spec(image=image))
-    cluster.wait_settled()
-    assert list(cluster.pods("redis")) == ["old-redis-1"]

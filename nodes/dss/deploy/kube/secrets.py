@@ -44,8 +44,6 @@ def render_secrets(
     existing: Existing,
     new_secret: Callable[[], str],
     extra_tokens: Sequence[TokenSpec] = (),
-    *,
-    viewer: bool = False,
 ) -> list[Object]:
     """Return all Secrets that the cluster needs.
 
@@ -53,7 +51,6 @@ def render_secrets(
         existing: the values to keep. An empty value counts as missing.
         new_secret: returns 32 or more random characters from a-z A-Z 0-9 - _ on each call.
         extra_tokens: tokens that the nodes accept in addition to the generated ones.
-        viewer: True if the nodes support the viewer role, so that its token can be generated.
     """
 
     def existing_or_new(kind: str, key: str, default: str = "") -> str:
@@ -62,8 +59,7 @@ def render_secrets(
 
     values = {"cluster": _cluster_secret(ref, existing.get(f"{ref.name}-cluster", {}), new_secret)}
     if cluster.auth.enabled:
-        names = [name for name, role in TOKENS.items() if viewer or role != VIEWER]
-        values["tokens"] = {name: existing_or_new("tokens", name) for name in names}
+        values["tokens"] = {name: existing_or_new("tokens", name) for name in TOKENS}
         values["auth"] = {"tokens.json": tokens_file(values["tokens"], extra_tokens)}
         values["tokens"][METRICS] = metrics_token(values["cluster"]["cluster-secret"])
         if rotation := existing.get(f"{ref.name}-tokens", {}).get(ROTATION):

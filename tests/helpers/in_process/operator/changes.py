@@ -17,12 +17,11 @@ from helpers.fakes.kube_api import Killed
 from helpers.in_process.operator.reconciler import FakeNodes, Lab
 from helpers.waiting import run
 
-OLD, NEW, BROKEN = "dss-node:0.1.0", "dss-node:0.2.0", "dss-node:0.2.1"
-PAIRED, CURRENT, ENFORCING = "dss-node:0.2.2", "dss-node:0.2.3", "dss-node:0.2.4"
+OLD, NEW, BROKEN = "dss-node:0.4.0", "dss-node:0.5.0", "dss-node:0.5.1"
+UNSUPPORTED, TOO_NEW = "dss-node:0.3.0", "dss-node:0.6.0"
 RELEASES = {
-    OLD: ("0.1.0", 3), NEW: ("0.2.0", 4), BROKEN: ("0.2.1", 4),
-    "dss-node:0.3.0": ("0.3.0", 4), "dss-node:first": ("0.1.0", 2), PAIRED: ("0.2.2", 5),
-    CURRENT: ("0.2.3", 6), ENFORCING: ("0.2.4", 7),
+    UNSUPPORTED: ("0.3.0", 6), OLD: ("0.4.0", 7), NEW: ("0.5.0", 8), BROKEN: ("0.5.1", 8),
+    TOO_NEW: ("0.6.0", 9),
 }  # fmt: skip
 PARTITIONS = 4
 
@@ -41,7 +40,7 @@ class Members(FakeNodes):
         self.copies = list(self.table)
         self.mounted = ""
         """The token hashes that the kubelets have mounted into the pods so far."""
-        self.data_level = 3
+        self.data_level = 7
 
     def work(self):
         """Advance the fake nodes by one step.
@@ -86,6 +85,9 @@ class Members(FakeNodes):
                 for at, row in enumerate(self.copies)
                 if member.startswith("queue") and member not in row]  # fmt: skip
         version, level = RELEASES[self.image(member)]
+        env = self.api.get("pods", f"demo-{member}")["spec"]["containers"][0]["env"]
+        caps = [int(each["value"]) for each in env if each["name"] == "FEATURE_LEVEL_MAX"]
+        level = min([level, *caps])
         peers = [pod.removeprefix("demo-") for pod in self.api.names("pods")]
         return {
             "node_id": member, "boot_id": "1", "version": version, "feature_level": level,
@@ -120,7 +122,7 @@ def _with_partitions(spec):
 class ChangesLab(Lab):
     def __init__(self, default_image=NEW, **spec):
         off = {"enabled": False}
-        spec = {"image": OLD} | spec
+        spec = {"image": OLD, "redis": {"replicas": 1}} | spec
         super().__init__(monitoring={"grafana": off, "prometheus": off}, **_with_partitions(spec))
         self.nodes = Members(self.api, spec.get("lock", {}).get("replicas", 3))
         self.process(replace(self.settings, node_image=default_image))

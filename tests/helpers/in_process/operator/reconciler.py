@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+import dss
+from dss.base.levels import FEATURE_LEVEL
 from dss.server.core.metadata.commands import Origin, State
 from dss_operator.clients.kube import Kube
 from dss_operator.clients.lease import Leadership
@@ -103,6 +105,8 @@ class FakeNodes:
             "node_id": member,
             "boot_id": f"{member}/{self.boots.get(member, 1)}",
             "role": role,
+            "version": dss.__version__,
+            "feature_level": FEATURE_LEVEL,
             "links": {
                 peer: {"up": {member, peer} != self.unlinked, "since_ms": 1}
                 for peer in voters

@@ -10,7 +10,7 @@ from dss.deploy.kube.nodes import uses_pair_url
 from dss.deploy.kube.rbac import GRANTS
 from dss.deploy.kube.redis import has_pair_settings
 from dss.server.common.store_status import PairServer, PairStatus
-from helpers.in_process.operator.changes import PAIRED, RELEASES
+from helpers.in_process.operator.changes import OLD, RELEASES
 from helpers.in_process.operator.tls import TlsLab, TlsMembers
 
 FIRST, SECOND = SERVERS = ("redis-1", "redis-2")
@@ -55,7 +55,7 @@ class PairMembers(TlsMembers):
         if not caches:
             return
         self.data_level = RELEASES[self.image("lock-1")][1]
-        if any(caches) and self.data_level >= 5:
+        if any(caches):
             self._assign_roles()
         roles = {self.role(server): server for server in SERVERS}
         assert all(caches) or "standby" not in roles
@@ -107,7 +107,7 @@ class PairLab(TlsLab):
     redis_replicas = None
 
     def __init__(self, **spec):
-        super().__init__(**{"image": PAIRED} | spec)
+        super().__init__(**{"image": OLD, "redis": {}} | spec)
         self.nodes = PairMembers(self.api, self.clock)
         self.api.rights = {(verb, grant.resource) for grant in GRANTS for verb in grant.verbs}
         self.process()

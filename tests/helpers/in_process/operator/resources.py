@@ -4,7 +4,6 @@ from urllib.parse import unquote
 
 import msgspec
 
-from dss.base.levels import MANAGED_LEVEL
 from dss.server.api.queues.schemas import parse_settings, render_detail
 from dss.server.core.metadata.commands import ChangeQueue, DeleteQueue, Partition, Replica
 from dss.server.core.metadata.machine import MetaMachine
@@ -14,7 +13,7 @@ from dss_operator.resources.controller import ResourceController
 from dss_operator.state import timestamp
 from dss_operator.status.ready import state_of
 from helpers.fakes.kube_api import Killed
-from helpers.in_process.operator.changes import CURRENT, PARTITIONS, RELEASES, ChangesLab
+from helpers.in_process.operator.changes import OLD, PARTITIONS, RELEASES, ChangesLab
 from helpers.in_process.operator.reconciler import NS
 
 
@@ -32,7 +31,6 @@ class QueueApi:
         return self.machine.queues[name].settings
 
     def patch(self, name, **fields):
-        assert self.machine.level >= MANAGED_LEVEL or "managed" not in fields
         settings, named = parse_settings(fields, nested=False)
         default = msgspec.structs.replace(settings, partitions=settings.partitions or 1)
         self._apply(ChangeQueue(name, default, named))
@@ -63,7 +61,7 @@ class QueueApi:
 
 
 class ResourcesLab(ChangesLab):
-    def __init__(self, image=CURRENT, **spec):
+    def __init__(self, image=OLD, **spec):
         one = {"replicas": 1}
         super().__init__(image=image, lock=one, cache=one, **spec)
         self.nodes.data_level = RELEASES[image][1]

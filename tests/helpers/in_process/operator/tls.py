@@ -14,7 +14,7 @@ from dss.server.pki import authority, pem
 from dss.server.pki.validator import Purpose, name_problem
 from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.plan import decoded_secret
-from helpers.in_process.operator.changes import NEW, RELEASES, ChangesLab, Members
+from helpers.in_process.operator.changes import NEW, ChangesLab, Members
 
 
 class TlsMembers(Members):
@@ -76,8 +76,6 @@ class TlsMembers(Members):
         member = self.connect(host)
         if path != "/v1/node":
             return await super().get(host, path, token)
-        if RELEASES[self.image(member)][1] < 4:
-            raise NodeError("answered 404", status=404)
         started = self.started[self.pods()[member]["metadata"]["uid"]]
         body = {"uptime_ms": (self.clock() - started) * 1_000}
         if loaded := self.loaded(member):

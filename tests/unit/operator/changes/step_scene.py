@@ -4,6 +4,7 @@ from unittest.mock import AsyncMock
 
 import msgspec
 
+import dss
 from dss.base.levels import FEATURE_LEVEL
 from dss.deploy.kube.names import CLUSTER_LABEL, ClusterRef
 from dss.deploy.model import DSSCluster
@@ -51,6 +52,7 @@ class Scene:
         ids = {"lock": (0, 1), "queue": (16,)}.get(role, ())
         if role != "redis":
             self.bodies[member] = {
+                "version": dss.__version__,
                 "feature_level": FEATURE_LEVEL,
                 "groups": [group | {"group_id": each} for each in ids],
                 "links": {each: {"up": True} for each in members},

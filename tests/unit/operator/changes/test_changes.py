@@ -11,8 +11,18 @@ from dss.base.levels import FEATURE_LEVEL
 from dss.deploy.kube.redis import get_maxmemory
 from dss.deploy.kube.trial import PROGRAM
 from dss.server.config.tokens import parse_tokens
+from dss_operator.changes.tokens import CAPACITY
 from dss_operator.plan.plan import decoded_secret, encoded_secret
-from helpers.in_process.operator.changes import BROKEN, NEW, OLD, ChangesLab, scenario, serving
+from helpers.in_process.operator.changes import (
+    BROKEN,
+    NEW,
+    OLD,
+    TOO_NEW,
+    UNSUPPORTED,
+    ChangesLab,
+    scenario,
+    serving,
+)
 from helpers.in_process.operator.reconciler import NS
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
@@ -43,14 +53,14 @@ def restarted(lab):
 @scenario
 async def test_upgrade__locks_then_queues_then_cache_and_leaders_last(writes):
     lab = await mortal(writes)
-    lab.want(image=NEW, featureLevelMax=3)
+    lab.want(image=NEW, featureLevelMax=7)
     await lab.converge()
     assert (
         " ".join(restarted(lab)) == "lock-3 lock-2 lock-1 queue-3 queue-2 queue-1 cache-2 cache-1"
     )
-    assert {(m["image"], m["version"]) for m in members(lab)} == {(NEW, "0.2.0")}
+    assert {(m["image"], m["version"]) for m in members(lab)} == {(NEW, "0.5.0")}
     env = lab.api.get("pods", "demo-cache-1")["spec"]["containers"][0]["env"]
-    assert {"name": "FEATURE_LEVEL_MAX", "value": "3"} in env
+    assert {"name": "FEATURE_LEVEL_MAX", "value": "7"} in env
     assert not lab.api.has("pods", "demo-trial")
     assert (lab.kills > 8) == bool(writes)
 
@@ -73,10 +83,9 @@ async def test_upgrade__halts_at_the_first_failing_pod_and_can_be_reverted():
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        ({"image": "dss-node:0.3.0"}, "do not skip a minor release"),
-        ({"image": "dss-node:first"}, "the level cannot be lowered"),
-        ({"featureLevelMax": 2}, "the level cannot be lowered"),
-        ({"featureLevelMax": 4}, "less than spec.featureLevelMax"),
+        ({"image": TOO_NEW}, "do not skip a minor release"),
+        ({"image": UNSUPPORTED}, "this operator needs 0.4.0 or later"),
+        ({"featureLevelMax": 8}, "less than spec.featureLevelMax"),
         ({"image": "nginx"}, "not a DSS node image (StartError"),
     ],
 )
@@ -131,11 +140,14 @@ async def test_last_pod_does_not_come_up__the_upgrade_is_not_reported_complete()
     assert lab.status["observedGeneration"] == 1
 
 
+@pytest.mark.parametrize("change", [{"image": OLD}, {"featureLevelMax": 7}])
 @scenario
-async def test_all_nodes_down__an_image_below_the_data_level_is_still_refused():
-    lab = await serving()
+async def test_all_nodes_down__a_level_below_that_of_the_data_is_still_refused(change):
+    lab = ChangesLab(image=NEW)
+    lab.nodes.data_level = 8
+    await lab.converge()
     lab.nodes.silent = {member["id"] for member in members(lab)}
-    lab.want(image="dss-node:first")
+    lab.want(**change)
     await lab.run_rounds(4)
     assert "the level cannot be lowered" in lab.message("Progressing")
 
@@ -228,8 +240,8 @@ async def test_scale_down__waits_for_remaining_members_but_not_for_leaving_ones(
 
 @scenario
 async def test_image_and_count_in_one_change__the_upgrade_comes_first():
-    lab = await serving(image="dss-node:first")
-    lab.want(image=OLD, queue={"replicas": 4})
+    lab = await serving()
+    lab.want(image=NEW, queue={"replicas": 4})
     await lab.converge()
     assert (len(restarted(lab)), lab.nodes.changes) == (8, ["+queue-4"])
     assert lab.event_messages("NotSupported") == []
@@ -409,13 +421,18 @@ async def test_token_rotated__both_valid_for_the_overlap_across_operator_restart
 async def test_invalid_token_values__reported_and_the_valid_ones_are_used():
     lab = await serving()
     own = decoded_secret(lab.api.get("secrets", "demo-tokens"))["client"]
-    many = {f"z{at}{'_' * 80}": f"{FIRST}{at}" for at in range(120)}
+    many = {f"z{at}{'_' * 80}": f"{FIRST}{at}" for at in range(CAPACITY.tokens + 20)}
     put_secret(lab, a=FIRST, b=FIRST, c=own, short="abc", lines=f"{SECOND}\n{SECOND}", **many)
     lab.want(auth={"tokenSecrets": [{"name": "typo"}, {"name": "apps", "role": "admin"}]})
     await lab.converge()
     tokens, faults = parse_tokens(lab.nodes.mounted)
-    assert (faults, tokens[1].role, tokens[3].role) == ([], "client", "admin")
-    for part in ("Secret typo", "short of Secret apps", "lines of Secret apps", "limited to 96"):
+    assert (faults, tokens[1].role, tokens[4].role) == ([], "client", "admin")
+    for part in (
+        "Secret typo",
+        "short of Secret apps",
+        "lines of Secret apps",
+        f"limited to {CAPACITY.tokens}",
+    ):
         assert part in lab.message("Degraded")
     assert "token-of" not in lab.message("Degraded")
 
@@ -431,43 +448,12 @@ def generated_viewer(lab):
     return decoded_secret(lab.api.get("secrets", "demo-tokens")).get("viewer")
 
 
-@scenario
-async def test_viewer_tokens__are_withheld_while_a_rollback_is_possible():
-    lab = await with_viewer_secret()
-    for image in (OLD, NEW):
-        lab.want(image=image, featureLevelMax=3)
-        await lab.converge()
-        assert "viewer" not in lab.nodes.mounted
-        assert generated_viewer(lab) is None
-        assert "viewer tokens of spec.auth.tokenSecrets are ignored" in lab.message("Degraded")
-
-
 SCOPE = [{"actions": ["queue.*"], "prefixes": ["shop/"]}]
 
 
 @scenario
-async def test_scoped_and_expiring_tokens__are_withheld_from_older_nodes():
-    lab = await serving()
-    put_secret(lab, shop=FIRST)
-    for restriction in ({"allow": SCOPE}, {"until": "2999-01-01T00:00:00Z"}):
-        lab.want(auth={"tokenSecrets": [{"name": "apps", **restriction}]})
-        await lab.converge()
-        assert not lab.nodes.accepts(FIRST)
-        assert "those with allow or until" in lab.message("Degraded")
-
-
-async def at_level_four():
-    lab = await serving()
-    lab.want(image=NEW)
-    await lab.converge()
-    lab.nodes.data_level = 4
-    await lab.converge()
-    return lab
-
-
-@scenario
 async def test_scoped_token__reaches_the_nodes_and_keeps_its_scope_while_it_retires():
-    lab = await at_level_four()
+    lab = await serving()
     put_secret(lab, shop=FIRST)
     restrictions = {"allow": SCOPE, "until": "2999-01-01T00:00:00Z"}
     for secrets in ([{"name": "apps", **restrictions}], []):
@@ -479,7 +465,7 @@ async def test_scoped_token__reaches_the_nodes_and_keeps_its_scope_while_it_reti
 
 @scenario
 async def test_unusable_scopes__are_reported_and_never_break_the_token_list():
-    lab = await at_level_four()
+    lab = await serving()
     put_secret(lab, **{f"key{at}": f"{FIRST}{at}" for at in range(40)})
     wide = [{"actions": ["*"], "prefixes": [f"{at}{'x' * 200}" for at in range(32)]}]
     for restriction, problem, count in (
@@ -495,16 +481,8 @@ async def test_unusable_scopes__are_reported_and_never_break_the_token_list():
 
 
 @scenario
-async def test_viewer_tokens__arrive_after_the_last_upgrade_and_outlast_an_outage():
+async def test_viewer_tokens__reach_the_nodes_and_outlast_an_outage():
     lab = await with_viewer_secret()
-    lab.want(image=NEW)
-    for _ in range(40):
-        await lab.run_rounds(1)
-        if "queue-3" in restarted(lab):  # the lock nodes raise their level before the others
-            lab.nodes.data_level = 4
-        if "cache-1" in restarted(lab):
-            break
-        assert "viewer" not in lab.nodes.mounted
     await lab.converge()
     token = generated_viewer(lab)
     assert (lab.nodes.accepts(token), lab.nodes.accepts(FIRST)) == (True, True)
@@ -520,8 +498,7 @@ async def test_viewer_tokens__arrive_after_the_last_upgrade_and_outlast_an_outag
 
 @scenario
 async def test_new_cluster__gets_its_viewer_token_before_it_settles_and_reports_no_drift():
-    lab = ChangesLab(image=NEW)
-    lab.nodes.data_level = 4
+    lab = ChangesLab()
     await lab.converge()
     assert lab.nodes.accepts(generated_viewer(lab))
     assert restarted(lab) == []

@@ -154,7 +154,6 @@ async def test_node_deleted_and_registered_again__the_wait_starts_again():
         ("lock-2", {"lock-2"}, {"healing": {"afterSeconds": 0}}, "afterSeconds is 0"),
         ("lock-1", {"lock-1"}, {"lock": {"replicas": 1}}, "the only copy"),
         ("queue-2", {"queue-2"}, {"queue": {"replicationFactor": 1}}, "the only copy"),
-        ("queue-2", {"queue-2"}, {"image": "dss-node:first"}, "below feature level 3"),
         ("redis-1", {"redis-1"}, {}, "spec.healing.redisVolume"),
     ],
 )

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dss.deploy import kube
 from dss.server.pki import authority, pem
-from helpers.in_process.operator.changes import NEW, OLD, scenario
+from helpers.in_process.operator.changes import scenario
 from helpers.in_process.operator.tls import TlsLab, serving, user_secret
 from helpers.marks import smoke_first
 
@@ -129,28 +129,6 @@ async def test_change_reverted_during_a_rollout__ends_without_tls(mixed):
     lab.want(tls={"enabled": False})
     await lab.converge()
     assert lab.modes() == {"off"}
-
-
-@pytest.mark.slow
-@scenario
-async def test_release_without_tls__is_upgraded_first_and_cannot_return_while_tls_is_on():
-    lab = await serving(image=OLD, featureLevelMax=3)
-    lab.want(tls=ON)
-    await lab.run_rounds(5)
-    assert lab.condition("Progressing") == ("False", "NotSupported")
-    assert "runs a release without TLS" in lab.message("Progressing")
-    assert lab.api.evictions == []
-    lab.want(image=NEW)
-    await lab.run_until(lambda: lab.modes() != {"off"})
-    assert {lab.nodes.image(m) for m in lab.nodes.pods() if m != "redis-1"} == {NEW}
-    await lab.converge()
-    lab.want(image=OLD)
-    await lab.run_rounds(5)
-    assert "is a release without TLS" in lab.message("Progressing")
-    assert lab.nodes.image("lock-1") == NEW
-    lab.want(tls={"enabled": False})
-    await lab.converge()
-    assert (lab.modes(), lab.nodes.image("cache-1")) == ({"off"}, OLD)
 
 
 @pytest.mark.parametrize("writes", smoke_first(1, range(4)))

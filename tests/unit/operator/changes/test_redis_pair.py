@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from dss.server.pki import authority
-from helpers.in_process.operator.changes import NEW, PAIRED, scenario
+from helpers.in_process.operator.changes import OLD, scenario
 from helpers.in_process.operator.redis_pair import CLAIMS, FIRST, SECOND, PairLab, host_of, serving
 from helpers.in_process.operator.tls import user_secret
 
@@ -32,10 +32,9 @@ async def test_new_cluster__gets_a_pair_without_a_restart_and_then_writes_nothin
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize("spec", [{"image": NEW}, {"featureLevelMax": 4}, {"redis": ONE}])
 @scenario
-async def test_new_cluster_that_cannot_have_a_pair__gets_one_redis(spec):
-    lab = await serving(**spec)
+async def test_new_cluster_with_one_replica__gets_one_redis():
+    lab = await serving(redis=ONE)
     assert lab.status["redis"] == ONE
     assert not lab.api.has(CLAIMS, "data-demo-redis-2")
 
@@ -49,23 +48,9 @@ async def test_existing_cluster_without_the_field__keeps_one_redis_even_if_recre
     lab.want(redis={})
     await lab.converge()
     assert (lab.state(), lab.uids("pods")) == before
-    lab.recreate(image=PAIRED, lock=ONE)
+    lab.recreate(image=OLD, lock=ONE)
     await lab.converge()
     assert lab.status["redis"] == ONE
-
-
-@pytest.mark.slow
-@pytest.mark.smoke
-@scenario
-async def test_pair_requested_of_an_old_image__refused_until_the_upgrade():
-    lab = await serving(image=NEW, redis=ONE)
-    lab.want(redis=TWO)
-    await lab.run_rounds(2)
-    assert lab.condition("Progressing") == ("False", "NotSupported")
-    assert "feature level 5" in lab.message("Progressing")
-    lab.want(image=PAIRED)
-    await lab.converge()
-    assert lab.status["redis"] == REPLICATED
 
 
 @pytest.mark.slow
@@ -135,7 +120,7 @@ async def test_recreated_with_one_replica_on_the_volumes_of_a_pair__keeps_the_ne
     lab = await serving()
     lab.nodes.promote(SECOND)
     lab.nodes.work()
-    lab.recreate(image=PAIRED, lock=ONE, redis=ONE)
+    lab.recreate(image=OLD, lock=ONE, redis=ONE)
     await lab.converge()
     assert (lab.status["redis"], lab.nodes.changes) == (ONE, [FIRST])
 

@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock
 import pytest
 from step_scene import EPOCH, Scene
 
-from dss.base.levels import PAIR_LEVEL
 from dss_operator.changes import healing
 from dss_operator.changes.machines import Machine
 from dss_operator.changes.redis import RedisStep, current_stage, switch_over
@@ -59,7 +58,6 @@ def set_voters(scene, *voters):
     [
         (lambda s: s.bodies.update({"queue-3": {"links": {}}}), "the node still runs"),
         (lambda s: s.bodies["lock-1"]["links"].update({"queue-3": {"up": 1}}), "the node still"),
-        (lambda s: s.bodies["lock-1"].update(feature_level=2), "below feature level"),
         (lambda s: s.make_unready("queue-2"), "queue-2 is not ready"),
         (lambda s: set_voters(s, "queue-1"), "it has the only copy"),
         (lambda s: set_voters(s, "queue-1", "queue-3"), "Raft group 16 has no majority"),
@@ -179,20 +177,22 @@ def test_pair__is_prepared_only_if_nothing_stands_in_its_way():
     def scene(**spec):
         return Scene(redis={"replicas": 2}, **spec)
 
-    upgrading, forming, silent, capped = scene(), scene(), scene(), scene(featureLevelMax=1)
+    upgrading, forming, silent = scene(), scene(), scene()
     upgrading.findings.in_progress.append(("Upgrading", ""))
     forming.ever_ready = False
     silent.silence("lock-1")
-    for each in (upgrading, forming, silent, capped, scene(paused=True)):
+    for each in (upgrading, forming, silent, scene(paused=True)):
         assert next_stage(each, "single") == "single"
-    assert "needs feature level" in capped.findings.refused[0]
     assert next_stage(scene(), "single", has_certificate=False) == "single"
-    assert next_stage(scene(featureLevelMax=PAIR_LEVEL), "single") == "preparing"
+    assert next_stage(scene(), "single") == "preparing"
 
 
 @pytest.mark.parametrize(("created", "expected"), [(0, "shrinking"), (1, "paired")])
-def test_new_cluster_cannot_use_a_pair__it_shrinks_unless_the_volume_is_older(created, expected):
-    scene = Scene(featureLevelMax=1)
+def test_new_cluster_cannot_use_a_pair__it_shrinks_unless_the_volume_is_older(
+    created, expected, monkeypatch
+):
+    monkeypatch.setattr(RedisStep, "_obstacle", lambda _: "the certificate lacks a name")
+    scene = Scene()
     scene.ever_ready = False
     assert next_stage(scene, "paired", created) == expected
     assert (len(scene.findings.refused), len(scene.findings.events_if_applied)) == (
@@ -209,8 +209,6 @@ def test_new_cluster_cannot_use_a_pair__it_shrinks_unless_the_volume_is_older(cr
         ({"redis": {"replicas": 1}}, 0, "single"),
         ({"redis": {"replicas": 1}}, 2, "paired"),
         ({"redis": {"enabled": False}}, 2, "single"),
-        ({"featureLevelMax": 1}, 0, "single"),
-        ({"featureLevelMax": PAIR_LEVEL}, 0, "paired"),
     ],
 )
 def test_first_stage__retained_volumes_override_the_spec(spec, volumes, expected):

@@ -61,7 +61,7 @@ async def test_image_stored_by_an_earlier_crd__new_operator_restarts_nothing(rep
 @pytest.mark.smoke
 @scenario
 async def test_image_unset_during_an_upgrade__the_upgrade_finishes():
-    lab = await serving(image=OLD, default_image="dss-node:0.3.0")
+    lab = await serving(image=OLD, default_image="dss-node:0.6.0")
     lab.want(image=NEW)
     while not lab.api.evictions:
         await lab.run_rounds(1)

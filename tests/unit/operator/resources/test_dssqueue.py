@@ -6,7 +6,7 @@ import pytest
 
 from dss.server.core.queues.commands import Rate
 from dss_operator.clients.node_client import NodeError
-from helpers.in_process.operator.changes import CURRENT, ENFORCING, PAIRED, scenario
+from helpers.in_process.operator.changes import OLD, scenario
 from helpers.in_process.operator.reconciler import NS
 from helpers.in_process.operator.resources import ResourcesLab, resources_lab
 from helpers.marks import slow_after
@@ -62,31 +62,6 @@ async def test_spec_edited__removed_settings_are_reset_and_immutable_ones_refuse
 
 
 @scenario
-async def test_fixed_settings_differ_on_older_nodes__the_others_apply_and_each_is_named():
-    lab = await resources_lab()
-    lab.queues.patch("mail", partitions=2)
-    lab.declare(
-        QUEUES, "mail", reclaim="Delete", settings=LIMITED | {"ordered": True, "maxBytes": 9}
-    )
-    await lab.steps(1)
-    reason, message = lab.ready(QUEUES, "mail")
-    assert (reason, lab.queues.settings("mail").max_bytes) == ("Refused", 9)
-    for part in (
-        "ordered is false",
-        "partitions is 2 instead of 1",
-        "rate is null",
-        "let this one",
-    ):
-        assert part in message
-    assert finalizers(lab, "mail")
-    assert lab.api.get(QUEUES, "mail")["status"]["limits"] == "none"
-    version = lab.queues.machine.version
-    lab.api.forget_calls()
-    await lab.steps(2, every_s=40)
-    assert (lab.queues.machine.version, lab.api.writes) == (version, [])
-
-
-@scenario
 async def test_dead_letter_queue_missing__is_reported_until_it_exists_and_the_rest_applies():
     lab = await resources_lab()
     lab.declare(QUEUES, "mail", settings=LIMITED | {"ordered": True, "deadLetterQueue": "dead"})
@@ -115,7 +90,7 @@ async def test_cluster_created_again_between_polls__its_queues_are_not_ready():
     lab = await resources_lab()
     lab.declare(QUEUES, "mail")
     await lab.steps(1)
-    lab.recreate(image=CURRENT)
+    lab.recreate(image=OLD)
     await lab.reconcile()
     await lab.poll()
     assert lab.ready(QUEUES, "mail").reason == "Waiting"
@@ -163,16 +138,15 @@ async def test_generated_edits__stay_within_the_quota_and_displace_no_ready_queu
                 assert len(sizes) == 3 or sum(sizes) + size > 100
 
 
-@pytest.mark.parametrize("image", [CURRENT, ENFORCING])
 @scenario
-async def test_quota_set_and_removed__the_tokens_follow_unless_the_nodes_would_refuse_them(image):
-    lab = await resources_lab(image=image, auth=quota())
+async def test_quota_set_and_removed__the_tokens_follow():
+    lab = await resources_lab(auth=quota())
     lab.declare("dssusers", "app", "team")
     for limits in ({}, {"maxQueues": 1}, {}):
         lab.want(auth=quota(**limits))
         await lab.steps(4)
         assert lab.ready("dssusers", "app", "team").reason == "AsDeclared"
-        assert ("declared_queues_only" in lab.nodes.mounted) == bool(limits and image == ENFORCING)
+        assert ("declared_queues_only" in lab.nodes.mounted) == bool(limits)
 
 
 @scenario
@@ -207,7 +181,7 @@ async def test_poll_between_the_two_steps_of_a_rename__the_queue_is_handed_over(
 
 @scenario
 async def test_quota_lowered__the_newest_queue_is_refused_but_keeps_its_settings():
-    lab = await resources_lab(image=ENFORCING, auth=quota())
+    lab = await resources_lab(image=OLD, auth=quota())
     lab.declare(QUEUES, "team-a", "team", settings={"maxBytes": 60})
     history = {"historyMs": 1_000, "historyMaxBytes": 30}
     lab.declare(QUEUES, "team-b", "team", settings={"maxBytes": 20} | history)
@@ -217,18 +191,6 @@ async def test_quota_lowered__the_newest_queue_is_refused_but_keeps_its_settings
     assert lab.ready(QUEUES, "team-a", "team").reason == "AsDeclared"
     assert "have 60, and this one declares 50" in lab.ready(QUEUES, "team-b", "team").message
     assert lab.queues.settings("team-b").managed
-
-
-@scenario
-async def test_drift_on_older_nodes__is_corrected_with_a_warning():
-    lab = await resources_lab(image=PAIRED)
-    lab.declare(QUEUES, "mail", settings=LIMITED)
-    await lab.steps(2)
-    for drift in (lambda: lab.queues.patch("mail", rate=None), lab.queues.machine.queues.clear):
-        drift()
-        await lab.steps(3)
-        assert lab.queues.settings("mail").rate == RATE
-    assert len(lab.event_messages("DriftCorrected")) == 2
 
 
 @scenario

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS
 from dss_operator.clients.node_client import NodeError
-from helpers.in_process.operator.changes import ENFORCING, PAIRED, scenario
+from helpers.in_process.operator.changes import scenario
 from helpers.in_process.operator.resources import resources_lab
 from tools.generate.crd.resources import render_queue_crd
 
@@ -29,7 +29,7 @@ def test_crd__stores_no_default_that_would_count_as_declared():
 @scenario
 async def test_resource_without_settings__adopts_a_queue_and_changes_none():
     assert EVERY_SETTING.keys() == QUEUE_DEFAULTS.keys() - {"managed"}
-    lab = await resources_lab(image=ENFORCING)
+    lab = await resources_lab()
     lab.queues.patch("dead")
     lab.queues.patch("mail", **EVERY_SETTING)
     before = lab.queues.settings("mail")
@@ -39,10 +39,9 @@ async def test_resource_without_settings__adopts_a_queue_and_changes_none():
     assert replace(lab.queues.settings("mail"), managed=None) == before
 
 
-@pytest.mark.parametrize("image", [PAIRED, ENFORCING])
 @scenario
-async def test_declared_setting_removed__is_reset_once_and_no_other(image):
-    lab = await resources_lab(image=image)
+async def test_declared_setting_removed__is_reset_once_and_no_other():
+    lab = await resources_lab()
     lab.queues.patch("mail", max_bytes=9_000)
     lab.declare(QUEUES, "mail", settings={"maxLength": 5, "visibilityMs": 1_000})
     await lab.steps(1)
@@ -58,7 +57,7 @@ async def test_declared_setting_removed__is_reset_once_and_no_other(image):
 
 @scenario
 async def test_setting_removed_before_the_first_reconcile_after_an_upgrade__is_reset():
-    lab = await resources_lab(image=ENFORCING)
+    lab = await resources_lab()
     lab.declare(QUEUES, "mail", settings={"maxBytes": 9_000, "historyMs": 60_000})
     await lab.steps(1)
     # Release 0.4.0 managed the undeclared settings too, and had no record in the status.
@@ -74,7 +73,7 @@ async def test_setting_removed_before_the_first_reconcile_after_an_upgrade__is_r
 
 @scenario
 async def test_resource_recreated_without_a_setting__keeps_it():
-    lab = await resources_lab(image=ENFORCING)
+    lab = await resources_lab()
     lab.declare(QUEUES, "mail", settings={"historyMs": 60_000})
     await lab.steps(1)
     lab.api.remove(QUEUES, "mail")
@@ -85,7 +84,7 @@ async def test_resource_recreated_without_a_setting__keeps_it():
 
 @scenario
 async def test_partitions_conflict_with_an_undeclared_limit__it_stays_and_the_rest_applies():
-    lab = await resources_lab(image=ENFORCING)
+    lab = await resources_lab()
     lab.queues.patch("mail", max_in_flight=2)
     lab.declare(QUEUES, "mail", settings={"partitions": 3, "maxLength": 5})
     await lab.steps(2)
@@ -97,7 +96,7 @@ async def test_partitions_conflict_with_an_undeclared_limit__it_stays_and_the_re
 
 @scenario
 async def test_several_partitions_declared__a_workers_limit_is_ignored_instead_of_refused():
-    lab = await resources_lab(image=ENFORCING)
+    lab = await resources_lab()
     lab.declare(QUEUES, "mail", settings={"partitions": 3})
     await lab.steps(1)
     lab.queues.patch("mail", max_in_flight=2)
@@ -106,7 +105,7 @@ async def test_several_partitions_declared__a_workers_limit_is_ignored_instead_o
 
 @scenario
 async def test_reset_refused_at_first__is_retried():
-    lab = await resources_lab(image=ENFORCING)
+    lab = await resources_lab()
     lab.declare(QUEUES, "mail", settings={"maxInFlight": 2})
     await lab.steps(1)
     patch = lab.queues.patch
@@ -129,7 +128,7 @@ async def test_reset_refused_at_first__is_retried():
 @scenario
 async def test_quota__counts_an_undeclared_history_and_keeps_workers_from_raising_it(quota, reason):
     team = {"name": "team", "prefixes": ["team-"], "maxBytes": quota}
-    lab = await resources_lab(image=ENFORCING, auth={"namespaces": [team]})
+    lab = await resources_lab(auth={"namespaces": [team]})
     lab.queues.patch("team-a", history_ms=60_000, history_max_bytes=2**20)
     lab.declare(QUEUES, "team-a", "team", settings={"maxBytes": 10})
     await lab.steps(3, every_s=40)

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from dss.server.config.scopes import Rule
 from dss.server.config.tokens import parse_tokens
+from dss_operator.changes.tokens import Capacity
 from dss_operator.plan.plan import decoded_secret
-from helpers.in_process.operator.changes import CURRENT, PAIRED, scenario
+from helpers.in_process.operator.changes import scenario
 from helpers.in_process.operator.reconciler import NS
 from helpers.in_process.operator.resources import resources_lab
 
@@ -220,24 +221,23 @@ async def test_lists_fail__the_cluster_is_managed_and_only_a_deleted_crd_revokes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("image", "ready", "valid"), [(CURRENT, 101, 201), (PAIRED, 86, 91)])
 @scenario
-async def test_a_hundred_users__rotate_at_once_and_never_overflow_older_nodes(image, ready, valid):
-    lab, names = await resources_lab(image=image), [f"app{at}" for at in range(100)]
+async def test_a_hundred_users__rotate_at_once():
+    lab, names = await resources_lab(), [f"app{at}" for at in range(100)]
     lab.declare(USERS, "veteran")
     await lab.steps()
     for name in names:
         lab.declare(USERS, name, allow=scope(f"{name}/"))
     await lab.steps()
     reasons = [lab.ready(USERS, name).reason for name in ("veteran", *names)]
-    assert sorted(reasons) == ["AsDeclared"] * ready + ["Refused"] * (101 - ready)
+    assert sorted(reasons) == ["AsDeclared"] * 101
     for name in names:
         lab.rotate(name)
     await lab.steps()
     lab.strand("cache-1")
     lab.process()
     await lab.steps(3)
-    assert len(entries(lab)) == valid
+    assert len(entries(lab)) == 201
     assert lab.nodes.accepts(lab.token("veteran"))
 
 
@@ -304,8 +304,9 @@ async def test_leaked_token__is_revoked_before_its_successor_works_even_if_the_s
 
 @pytest.mark.slow
 @scenario
-async def test_wider_scopes_do_not_fit__their_tokens_keep_the_previous_ones():
-    lab, names = await resources_lab(image=PAIRED), [f"app{at}" for at in range(12)]
+async def test_wider_scopes_do_not_fit__their_tokens_keep_the_previous_ones(monkeypatch):
+    monkeypatch.setattr("dss_operator.changes.tokens.CAPACITY", Capacity(96, 63 * 1024))
+    lab, names = await resources_lab(), [f"app{at}" for at in range(12)]
     for name in names:
         lab.declare(USERS, name, allow=scope("a/"))
     await lab.steps()

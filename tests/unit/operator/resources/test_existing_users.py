@@ -6,7 +6,7 @@ from dss.deploy.kube.secrets import sha256_of
 from dss.server.config.scopes import Rule
 from dss.server.config.tokens import parse_tokens
 from dss_operator.plan.plan import decoded_secret, encoded_secret
-from helpers.in_process.operator.changes import CURRENT, scenario
+from helpers.in_process.operator.changes import OLD, scenario
 from helpers.in_process.operator.reconciler import NS
 from helpers.in_process.operator.resources import ResourcesLab, resources_lab
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 USERS = "dssusers"
 TEAM = {"namespaces": [{"name": "team", "prefixes": ["team/"]}]}
-SAME = {"image": CURRENT, "lock": {"replicas": 1}, "cache": {"replicas": 1}}
+SAME = {"image": OLD, "lock": {"replicas": 1}, "cache": {"replicas": 1}}
 RESTORE = {"restoreFrom": {"s3": {"bucket": "bucket"}, "path": "made"}}
 SHOP = [{"actions": ["queue.*"], "prefixes": ["shop/"]}]
 both_policies = pytest.mark.parametrize("reclaim", ["Retain", "Delete"])
@@ -73,7 +73,7 @@ async def test_status_lost_while_a_node_is_down__no_token_is_withdrawn():
 
 @both_policies
 @scenario
-async def test_more_users_than_older_nodes_hold__all_stay(reclaim):
+async def test_more_than_a_hundred_users__all_stay(reclaim):
     lab = await resources_lab(reclaim=reclaim)
     names = [f"app-{number}" for number in range(110)]
     for name in names:
