@@ -6,6 +6,7 @@ What clients and nodes must agree on, which includes every limit that the manual
 * `limits.py`, `names.py`: the limits, and the rules for the names of locks, queues and keys.
 * `ids.py`, `session_ids.py`, `slots.py`: Raft group ids, short session ids, and cache hash slots.
 * `levels.py`: the feature levels.
+* `sizes.py`: parses sizes such as `64MiB`.
 * `bearer.py`, `client_identity.py`, `installation.py`: the HTTP headers that identify each side.
 * `compact_encoding.py`, `heartbeats.py`, `overload.py`: parts of the stream protocol.
 * `control_keys.py`: the cache keys that hold the control state of tasks.

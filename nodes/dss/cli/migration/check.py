@@ -5,7 +5,6 @@ needs no database, no secrets and no cluster.
 """
 
 import argparse
-import json
 import os
 import re
 import sys
@@ -38,6 +37,9 @@ _SCANNED: Final = re.compile(
 )
 _REQUIRES_REDIS: Final = re.compile(r"(django[-_])?(redis|valkey)(?![\w.-])(?!.*extra)", re.I)
 _UNREADABLE: Final = Rule(Verdict.UNCHECKED, "Unreadable files", "Check their permissions.")
+_NOT_UTF8: Final = Rule(
+    Verdict.UNCHECKED, "Files that are not UTF-8", "Save them as UTF-8, and run the check again."
+)
 _TOO_LARGE: Final = Rule(Verdict.UNCHECKED, "Very large files", "Search them for Redis yourself.")
 _UNPARSED: Final = Rule(
     Verdict.UNCHECKED, "Syntax errors", "Run the check with the application's version of Python."
@@ -82,7 +84,7 @@ class Project:
                     self._add_dependency(package)
         for name in self._used_packages - self._exempt_packages - sys.stdlib_module_names:
             for path in (path for root in self._locate(name) for path in self._walk(root)):
-                with suppress(OSError, SyntaxError):
+                with suppress(OSError, SyntaxError, UnicodeDecodeError):
                     if path.suffix == ".py" and "get_redis_connection" in (text := _read(path)):
                         for rule, line in PythonScan(text).matches:
                             if rule is rules.RAW_ACCESS:
@@ -166,6 +168,12 @@ class Project:
         except OSError:
             self._add(_UNREADABLE, path)
             return
+        except UnicodeDecodeError:
+            self._add(_NOT_UTF8, path)
+            return
+        if "\0" in text:  # UTF-16 without a byte order mark is valid UTF-8, but matches no rule.
+            self._add(_NOT_UTF8, path)
+            return
         self._used_packages.update(re.findall(r"(?m)^[ \t]*(?:from|import) (\w+)", text))
         self._sets_dramatiq_broker |= rules.SETS_DRAMATIQ_BROKER.search(text) is not None
         if "_APPS" not in text and not any(map(text.lower().__contains__, rules.KEYWORDS)):
@@ -184,14 +192,8 @@ class Project:
 
 
 def _read(path: Path) -> str:
-    """Read UTF-8, UTF-16, UTF-32 or a legacy code page, with any line endings."""
-    with path.open("rb") as file:
-        data = file.read(FILE_BYTES_MAX)
-    try:
-        text = data.decode(json.detect_encoding(data))
-    except UnicodeDecodeError:
-        text = data.decode("latin-1")  # All that the rules look for is ASCII.
-    return re.sub(r"\r{1,2}\n|\r", "\n", text)
+    with path.open(encoding="utf-8-sig") as file:
+        return file.read(FILE_BYTES_MAX)
 
 
 def check(args: argparse.Namespace) -> int:

@@ -1,9 +1,9 @@
 """Converts the arguments and standard input of `dss queue send` to message bodies."""
 
 import argparse
-import codecs
 import io
 import json
+import re
 import sys
 from collections.abc import Iterator
 from itertools import chain
@@ -17,15 +17,11 @@ from dss.cli.common.json_bodies import validate
 from dss.cli.queues.documents import refusing_documents
 
 _BOM: Final = "\ufeff"
-_ENCODING_OF_BOM: Final = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # first, because it starts with UTF-16's mark
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
-_UNDECODABLE: Final = "\udcff"
-"""A marker that replaces undecodable bytes, so that the error can later name their line."""
+_NOT_UTF8: Final = re.compile("[\0\udc80-\udcff]")
+"""Matches the escape of an undecodable byte, which is kept so that the error can name its line.
+
+It also matches NUL, because UTF-16 without a byte order mark can be valid UTF-8.
+"""
 _WARNINGS_MAX: Final = 3
 _STRUCTURED: Final = ("{", "[")
 
@@ -138,8 +134,11 @@ def stdin_lines(body_format: str) -> Iterator[tuple[int, str]]:
 
 def check_decoded(text: str, location: str) -> None:
     """Raise Invalid if a line from `stdin_lines` contained bytes that could not be decoded."""
-    if _UNDECODABLE in text:
-        raise Invalid(f"{location} of standard input is not {sys.stdin.encoding} text")
+    if _NOT_UTF8.search(text):
+        raise Invalid(
+            f"{location} of standard input is not UTF-8 text: convert it first, for example with "
+            "iconv -f UTF-16 -t UTF-8"
+        )
 
 
 def _decoded_lines() -> Iterator[str]:
@@ -149,21 +148,10 @@ def _decoded_lines() -> Iterator[str]:
     """
     stdin = sys.stdin
     assert isinstance(stdin, io.TextIOWrapper)
-    head: bytes = stdin.buffer.peek(4)
-    if not head:
-        return
-    default = "utf-8" if codecs.lookup(stdin.encoding).name == "ascii" else stdin.encoding
-    marked = (name for mark, name in _ENCODING_OF_BOM.items() if head.startswith(mark))
-    codecs.register_error("dss-mark", _mark_undecodable)
-    stdin.reconfigure(encoding=next(marked, default), errors="dss-mark", newline="")
+    stdin.reconfigure(encoding="utf-8", errors="surrogateescape", newline="")
     # Two more for the byte order mark and for one character beyond the limit.
     while line := stdin.readline(BODY_BYTES_MAX + 2):
         yield line
-
-
-def _mark_undecodable(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeDecodeError)
-    return _UNDECODABLE, error.end
 
 
 def _rejoin_at_cr(lines: Iterator[str]) -> Iterator[str]:

@@ -10,7 +10,6 @@ caches, the client sends ordinary reads and caches nothing.
 """
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -18,6 +17,7 @@ from typing import Any, Final
 
 from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Invalid
+from dss.base.sizes import parse_size
 from dss.client.cache.near_copies import NearCopies, Renewal
 from dss.client.clock import clock_s
 from dss.client.forks import in_child
@@ -32,11 +32,6 @@ RENEWAL_BACKOFF: Final = Backoff(0.02, 5.0)
 """The delay before the near cache requests its lease again after the node has refused it."""
 CLOSE_S: Final = 0.2
 SIZE_MIN: Final = 10_000
-_SIZE: Final = re.compile(r"\s*(\d{1,15}(?:\.\d{1,6})?)\s*(|[kKMG]i?)B?\s*")
-_UNITS: Final = {
-    "": 1, "k": 10**3, "K": 10**3, "M": 10**6, "G": 10**9,
-    "ki": 2**10, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30,
-}  # fmt: skip
 
 
 def size_of(near_cache: str | int | None) -> int:
@@ -46,8 +41,8 @@ def size_of(near_cache: str | int | None) -> int:
     size = -1
     if isinstance(near_cache, int) and not isinstance(near_cache, bool):
         size = near_cache
-    elif isinstance(near_cache, str) and (found := _SIZE.fullmatch(near_cache)):
-        size = int(float(found[1]) * _UNITS[found[2]])
+    elif isinstance(near_cache, str) and (parsed := parse_size(near_cache)) is not None:
+        size = parsed
     if size != 0 and size < SIZE_MIN:
         raise Invalid(
             f'near_cache is at least {SIZE_MIN:,} bytes, such as "16 MB", or None; '

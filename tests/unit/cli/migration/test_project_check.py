@@ -118,11 +118,18 @@ def test_each_use_of_redis__is_reported_and_lookalikes_are_not(check):
 
 @pytest.mark.parametrize(
     ("encoding", "newline"),
-    [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("cp1252", "\r")],
+    [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-8", "\r")],
 )
-def test_a_setting__is_found_in_any_format_and_encoding(check, encoding, newline):
+def test_a_setting__is_found_in_any_format_and_with_any_line_ending(check, encoding, newline):
     found = check(BROKERS, encoding=encoding, newline=newline)
     assert found == {(rules.BROKER.topic, name, 2) for name in BROKERS}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+def test_another_encoding__is_reported_as_unchecked(check, encoding):
+    text = f"BROKER_URL = 'redis://'  # {'plain' if encoding == 'utf-16-le' else 'Zoë'}"
+    found = check({"settings.py": text}, encoding=encoding)
+    assert found == {("Files that are not UTF-8", "settings.py", 0)}
 
 
 def test_installed_packages__are_reported_if_they_use_or_require_redis(check):
