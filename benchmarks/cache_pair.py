@@ -52,7 +52,7 @@ async def _start(
     client = await stack.enter_async_context(connect(nodes.urls("cache")))
 
     async def write(worker: int, n: int) -> int:
-        await client.cache.put(f"bench-{(worker * 4 + n % 4) % KEYS}", VALUE)
+        await client.cache.set(f"bench-{(worker * 4 + n % 4) % KEYS}", VALUE)
         return 1
 
     workloads = [Workload(f"{name}-{n}", name, "writes", n, write) for n in (1, IN_FLIGHT)]

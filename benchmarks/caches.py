@@ -99,7 +99,7 @@ async def redis_and_dss(folder: Path, stack: contextlib.AsyncExitStack) -> list[
     near = await stack.enter_async_context(connect(urls, near_cache="16 MB"))
     return [
         await _near_cache(near),
-        *await _workloads("dss", "DSS SDK", client.cache.get, client.cache.put),
+        *await _workloads("dss", "DSS SDK", client.cache.get, client.cache.set),
         *await _workloads("redis", "redis-py", peer.get, peer.set),
         *_pipelined(peer),
     ]
@@ -154,7 +154,7 @@ async def _near_cache(client: Client) -> Workload:
     """
     keys = [f"near-{number}" for number in range(KEYS)]
     for key in keys:
-        await client.cache.put(key, VALUE)
+        await client.cache.set(key, VALUE)
 
     async def read(worker: int, n: int) -> int:
         get = client.cache.get

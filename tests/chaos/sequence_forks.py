@@ -54,17 +54,13 @@ def _become_node(env: dict[str, str], log: str) -> None:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(file.fileno(), stream.fileno())
     gc.enable()
-    sys.exit(sys.modules["dss.node"].main())
+    sys.exit(sys.modules["dss.server.node.process"].run(os.environ))
 
 
 def _serve() -> None:
     gc.disable()
-    node = importlib.import_module("dss.node")
-    if Path(node.__file__).with_name("server").is_dir():
-        roles = [f"dss.server.node.{role}_role" for role in ("cache", "lock", "queue")]
-    else:  # 0.3.0 or older
-        roles = [f"dss.api.{service}.routes" for service in ("cache", "locks", "queues")]
-    for module in (*roles, "redis.asyncio"):
+    roles = [f"dss.server.node.{role}_role" for role in ("cache", "lock", "queue")]
+    for module in ("dss.server.node.process", *roles, "redis.asyncio"):
         importlib.import_module(module)
     gc.freeze()
     for command in map(json.loads, sys.stdin):

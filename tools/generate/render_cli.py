@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from typing import Final
 
 from dss.cli import main
-from dss.cli.common.options import ALIASES
 from dss.cli.kube import main as kube_main
 
 _HEAD: Final = """\
@@ -34,7 +33,8 @@ _OBVIOUS: Final = ("lock name", "queue name", "cache key", "cache keys")
 """Argument help texts that the CLI reference omits, because they add nothing to the usage line."""
 _NOTES: Final = {
     "dss queue send": """
-Standard input is read either as JSON Lines or as plain text. In JSON Lines, a blank line is
+Standard input is UTF-8, and is read either as JSON Lines or as plain text.
+In JSON Lines, a blank line is
 skipped; in plain text, it is sent as a message. With `--format auto`, the input counts as JSON
 Lines if its first non-blank line is JSON. With `--format json`, the first invalid line stops the
 command with exit code 2.
@@ -53,14 +53,13 @@ def render_cli_page() -> str:
 
 
 def commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    """Yield the parser of every runnable command below `parser`, except for aliases."""
+    """Yield the parser of every runnable command below `parser`."""
     groups = [each for each in parser._actions if isinstance(each, argparse._SubParsersAction)]
     if not groups:
         yield parser
     for group in groups:
-        for name, command in group.choices.items():
-            if name not in ALIASES:
-                yield from commands(command)
+        for command in group.choices.values():
+            yield from commands(command)
 
 
 def _program(parser: argparse.ArgumentParser, introduction: str, shared: tuple[str, ...]) -> str:

@@ -17,7 +17,6 @@ import dss
 
 INTERNAL: Final = {
     "Held": {"became", "give_back", "lose", "lost_before", "unwatch"},
-    "LockHandle": {"acquire_as", "release_as"},
     "NewMessage": {"arguments"},
     "MirroredSessions": {"delete", "get", "set"},
     "Session": {"do", "end", "follow", "hurry", "lose", "skip", "slots"},
@@ -162,22 +161,12 @@ def _entry(item: Any) -> str:
     fields = [
         _field(each)
         for each in members
-        if each.is_attribute and not _alias_of(each) and (is_struct or "property" in each.labels)
+        if each.is_attribute and (is_struct or "property" in each.labels)
     ]
     text += "\n" + "".join(fields) if fields else ""
-    aliases = {_alias_of(each): each.name for each in members if _alias_of(each)}
     for method in (each for each in members if each.is_function):
         text += _method(item.name, method)
-        if method.name in aliases:
-            text += f"\nAlias: `{aliases[method.name]}`.\n"
     return text
-
-
-def _alias_of(member: Any) -> str:
-    """Return the name of the method that `member` is an alias of (`put = set`), or ""."""
-    value = str(member.value) if member.is_attribute else ""
-    target = member.parent.members.get(value)
-    return value if target is not None and target.is_function else ""
 
 
 def _field(attribute: Any) -> str:

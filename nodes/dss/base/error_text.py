@@ -31,26 +31,36 @@ CAPACITY_COMMANDS: Final = (
 )
 """The `dss queue` commands that a node suggests for a full queue. The CLI adds its own options."""
 
+_UPGRADE_ADVICE: Final = "the node is older than this client: upgrade the nodes first"
 _ITEM_PATH: Final = re.compile(r"\w+\[[^\]]*\]")
 
 
 def is_unknown_route(message: str) -> bool:
     """Return True if a 404's message says that the node has no such HTTP route.
 
-    The message is needed because older nodes use one error code for both an unknown route and a
-    missing cache key.
+    Release 0.1.0 uses the code of a missing cache key for that, which must not pass for a miss.
     """
     return message.startswith("no route ")
 
 
-def is_unknown_op(message: str) -> bool:
-    """Return True if an `invalid` error means that the node does not know a WebSocket operation."""
-    return "unknown op" in message
+def is_unknown_request(code: str, message: str) -> bool:
+    """Return True if an error means that the node has no such HTTP route or stream operation."""
+    return (
+        code in ("unknown_route", "method_not_allowed")
+        or (code == "not_found" and is_unknown_route(message))
+        or (code == "invalid" and "unknown op" in message)
+    )
 
 
-def is_unknown_field(message: str) -> bool:
-    """Return True if an `invalid` error means that the node does not know a request field."""
-    return "unknown field" in message
+def with_upgrade_advice(code: str, message: str) -> str:
+    """Add the remedy to the message of a node that does not know a request or one of its fields."""
+    if is_unknown_request(code, message):
+        cause = message.partition(";")[0]  # The rest lists what the node does know.
+        return f"{_UPGRADE_ADVICE} ({cause})"
+    if code == "invalid" and "unknown field" in message:
+        # The names of some fields come from the caller, as in `Queue.create`.
+        return f"{message}. If that name is correct, {_UPGRADE_ADVICE}"
+    return message
 
 
 def is_about_item(message: str, field: str) -> bool:

@@ -175,7 +175,7 @@ class DssConsumer(Consumer):
     def _fetch(self, count: int, acks: AckBatch | None) -> None:
         self._is_fetching = True
         try:
-            batch, crashed = self._run(lambda _: self._receive(count, acks))
+            batch = self._run(lambda _: self._receive(count, acks))
         finally:
             self._is_fetching = False
         # Under a limit, the next receive may be waiting for an ack, so no ack must wait for it.
@@ -184,26 +184,18 @@ class DssConsumer(Consumer):
             message = self._decode(received)
             if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
                 continue
-            if received.tries > 1 and not (crashed or received.interruptions):
+            if received.tries > 1 and not received.interruptions:
                 # The earlier attempts were retries by nack, which cannot update the body.
                 retries = message.options.get("retries", 0)
                 if isinstance(retries, int):
                     message.options["retries"] = retries + received.tries - 1
             self._waiting.append(message)
 
-    async def _receive(
-        self, count: int, acks: AckBatch | None
-    ) -> tuple[list[dss_messages.Message], bool]:
-        """Send `acks`, receive up to `count` messages, and return `(messages, crashed)`.
-
-        `crashed` is True if older nodes have redelivered messages, and a worker may have crashed
-        recently.
-        """
+    async def _receive(self, count: int, acks: AckBatch | None) -> list[dss_messages.Message]:
+        """Send `acks`, and receive up to `count` messages."""
         if acks is not None:
             acks.start()
-        batch = await self._subscription.receive(count, self._timeout_s)
-        unclear = [one for one in batch if one.tries > 1 and one.lost_leases is None]
-        return batch, bool(unclear) and await self._subscription.detector.crashed_recently()
+        return await self._subscription.receive(count, self._timeout_s)
 
     def _decode(self, received: dss_messages.Message) -> Received | None:
         """Decode a received message. If it is not a Dramatiq message, settle it and return None."""

@@ -32,7 +32,6 @@ def patches() -> Iterator[Patch]:
         "claim": _call("claim", lambda span, entry: span.set_attribute(_HIT, bool(entry.version))),
         "set_many": _call("set_many", lambda span, ok: span.set_attribute(_BATCH_SIZE, len(ok))),
     }
-    # An alias, such as `put`, is traced under the method's name.
     plain = {name: _call(method.__name__) for name, method in spans.public_calls(Cache)}
     for name, wrap in (plain | special).items():
         yield Cache, name, wrap

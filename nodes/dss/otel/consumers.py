@@ -15,7 +15,7 @@ from opentelemetry.trace import Span
 from dss.client.queues.consumer import Consumer
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
-from dss.client.queues.poison import PoisonDetector
+from dss.client.queues.requests import QueueRequests
 from dss.client.queues.subscription import Subscription
 from dss.client.sync.worker import Consumer as BlockingConsumer
 from dss.otel import spans
@@ -34,7 +34,7 @@ def patches() -> Iterator[Patch]:
     yield Consumer, "__aexit__", _aexit
     yield BlockingConsumer, "__iter__", _iter
     yield Subscription, "_read_settings", untraced
-    yield PoisonDetector, "crashed_recently", untraced
+    yield QueueRequests, "check_outcomes", untraced
     for name in ("receive", "release", "acknowledge", "_settled", "_extend"):
         yield Leases, name, untraced
 

@@ -37,7 +37,7 @@ async def main():
             await work(0)
 
         async def cache(number):
-            await client.cache.put(f"{name}/{number % 16}", number)
+            await client.cache.set(f"{name}/{number % 16}", number)
             assert await client.cache.get(f"{name}/{number % 16}") in (number, None)
 
         async def repeat(act):

@@ -49,7 +49,7 @@ class Shop:
 
     def write(self, number):
         # Retry the same key, so that a pause of only some keys is measured in full.
-        self.cache.put(f"steady/{len(self.written)}", len(self.written))
+        self.cache.set(f"steady/{len(self.written)}", len(self.written))
         self.written.append(len(self.written))
         now = time.monotonic()
         self.written_at, self.pause_s = now, max(self.pause_s, now - self.written_at)
@@ -108,7 +108,7 @@ def main():
     worker = subprocess.Popen([sys.executable, "-m", *command.split()], stdout=subprocess.DEVNULL)
     with sync.connect() as client:
         for number in range(VALUES):
-            client.cache.put(f"bulk/{number}", bulk_value(number))
+            client.cache.set(f"bulk/{number}", bulk_value(number))
         shop = Shop(client.cache, SessionStore)
         acts = ((shop.write, 0.05), (shop.log_in, 0.2), (shop.order, 1.0))
         threads = [threading.Thread(target=shop.repeat, args=each) for each in acts]

@@ -52,7 +52,7 @@ def test_bundle_with_only_an_intermediate__all_links_work_and_a_bad_renewal_is_r
         300,
     )
     make_pod(cluster)
-    for command in (("queue", "create", "orders"), ("cache", "put", "greeting", "hello")):
+    for command in (("queue", "create", "orders"), ("cache", "set", "greeting", "hello")):
         kubectl("-n", NAMESPACE, "exec", POD, "--", "dss", *command)
 
     installed = cluster.secret("lock-identity")

@@ -139,7 +139,7 @@ def test_prometheus_the_ingress_and_the_plugin__reach_nodes_that_require_tls(clu
 
 def test_backup_over_tls__restores_into_a_cluster_that_can_turn_tls_off(cluster, kubectl):
     assert in_pod(cluster, "dss", "queue", "create", "kept").returncode == 0
-    assert in_pod(cluster, "dss", "cache", "put", "celery/revoked/1", "1").returncode == 0
+    assert in_pod(cluster, "dss", "cache", "set", "celery/revoked/1", "1").returncode == 0
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "128Mi"}}}
     meta = {"name": "backups", "namespace": NAMESPACE}
     kubectl.apply(

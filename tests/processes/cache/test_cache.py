@@ -64,7 +64,7 @@ def test_command_with_more_keys_than_a_batch__all_are_written_and_read(cluster: 
     one = cluster.url("cache-1")
     values = {f"many-{n}": f"ü {n}" for n in range(1_001)}
     words = [word for pair in values.items() for word in pair]
-    done = dss("cache", "put-many", *words, "--ttl", "600", "--tag", "many", "--endpoints", one)
+    done = dss("cache", "set-many", *words, "--ttl", "600", "--tag", "many", "--endpoints", one)
     assert done.stdout == "1001 written\n", done
     assert "dss-ttl-ms" in request("GET", f"{one}/v1/cache/many-0").headers
     done = dss("cache", "get-many", "many-none", *values, "--json", "--endpoints", one)

@@ -101,7 +101,7 @@ async def single_values(cache, other, tags):
         assert [await cache.incr(key), await other.incr(key)] == [2, 3]
         assert await cache.touch(key, 600)
         entry = await cache.entry(key)
-        await cache.put(key, "a", if_version=entry.version, tags=tags)
+        await cache.set(key, "a", if_version=entry.version, tags=tags)
         with pytest.raises(Conflict):
             await cache.set(key, "b", if_version=entry.version)
         assert [await cache.get(key) for _ in range(3)] == ["a"] * 3
@@ -113,7 +113,7 @@ async def single_values(cache, other, tags):
 
 async def batches(cache, other, tags):
     values = {key: key for _ in range(10) for key in new_keys()}
-    for store in (cache.set_many, cache.put_many):
+    for store in (cache.set_many, cache.set_many):
         await store(values, tags=tags)
         assert await cache.get_many([*values, *new_keys()]) == values
         assert await cache.delete_many([*values, *new_keys()]) == len(values)

@@ -42,7 +42,7 @@ class Writer(threading.Thread):
                 number += 1
                 key, began_s = number * 7 % KEYS, time.monotonic()
                 try:
-                    client.cache.put(f"near-{key}", number)
+                    client.cache.set(f"near-{key}", number)
                 except DssError:
                     self.failures += 1
                     continue

@@ -29,7 +29,7 @@ def test_peers_at_ipv6_addresses__all_roles_serve_clients_of_both_families(tmp_p
         for host in ("127.0.0.1", "[::1]"):
             url = cluster.url("lock-1").replace("127.0.0.1", host)
             with sync.connect(url) as client, client.lock("a", ttl=60) as held:
-                client.cache.put("token", held.token)
+                client.cache.set("token", held.token)
                 jobs = client.queue("jobs")
                 jobs.create(visibility=600)
                 jobs.send(client.cache.get("token"))

@@ -68,7 +68,7 @@ def write(url: str, name: str) -> int:
 def test_lost_disk__node_is_replaced_and_counts_toward_quorum_again(trio: Cluster) -> None:
     leader = trio.lock_leader()
     victim = next(name for name in trio.names("lock") if name != leader)
-    before = listed(members(trio, "ls"))
+    before = listed(members(trio, "list"))
     assert [set(group) for group in before] == [{"lock-1", "lock-2", "lock-3"}] * 2
     assert write(trio.url(leader), "before") == 200
     lose_disk(trio, victim)
@@ -101,7 +101,7 @@ def test_lost_disk__node_is_replaced_and_counts_toward_quorum_again(trio: Cluste
 
 
 def _lost(cluster: Cluster, name: str) -> Any:
-    view = members(cluster, "ls")
+    view = members(cluster, "list")
     seen = [m for g in view["groups"] for m in g["members"] if m["node_id"] == name]
     return view if len(seen) == 2 and all(m["lost_disk"] for m in seen) else None
 
@@ -144,7 +144,7 @@ def test_invalid_changes__refused_with_a_specific_code(trio: Cluster) -> None:
         assert (refused.status, refused.body["code"]) == (409, "breaks_quorum")
     finally:
         os.kill(pid, signal.SIGCONT)
-    assert [len(group) for group in listed(members(trio, "ls"))] == [3, 3]
+    assert [len(group) for group in listed(members(trio, "list"))] == [3, 3]
 
 
 def _until_silent(cluster: Cluster, leader: str, name: str) -> None:
@@ -157,7 +157,7 @@ def _until_silent(cluster: Cluster, leader: str, name: str) -> None:
 
 
 def test_members_ls__prints_a_table(trio: Cluster) -> None:
-    done = dss("members", "ls", "--endpoints", trio.endpoints())
+    done = dss("members", "list", "--endpoints", trio.endpoints())
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()
     assert lines[0].split()[:4] == ["group", "node", "role", "state"]

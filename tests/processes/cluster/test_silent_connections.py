@@ -50,7 +50,7 @@ def test_more_idle_connections_than_file_descriptors__node_serves_and_takes_snap
         "SNAPSHOT_EVERY_ENTRIES": "20",
     }  # fmt: skip
     node = subprocess.Popen(
-        [sys.executable, "-m", "dss.node"], env=environ,
+        [sys.executable, "-m", "dss.cli.main", "node"], env=environ,
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (FILES, FILES)),
     )  # fmt: skip
     silent: list[socket.socket] = []

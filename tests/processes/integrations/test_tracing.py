@@ -187,7 +187,7 @@ def test_blocking_client__parent_is_the_calling_threads_span(client, traces, nam
         with traces.span("request") as span:
             together.wait(60)
             with client.lock(f"{name}/{number}"):
-                client.cache.put(name, number, ttl=60)
+                client.cache.set(name, number, ttl=60)
         return span
 
     with ThreadPoolExecutor(4) as pool:

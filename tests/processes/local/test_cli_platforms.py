@@ -42,7 +42,7 @@ def test_windows__client_commands_work(cluster: Cluster) -> None:
     succeed(cluster, "queue", "create", "windows")
     succeed(cluster, "queue", "send", "windows", "-", stdin='\ufeff{"id": 1}\r\n')
     assert '{"id": 1}' in succeed(cluster, "queue", "receive", "windows", "--ack", "--wait", "20")
-    succeed(cluster, "cache", "put", "windows", "11")
+    succeed(cluster, "cache", "set", "windows", "11")
     assert succeed(cluster, "cache", "get", "windows") == "11"
     succeed(cluster, "doctor")
 
@@ -84,7 +84,7 @@ def test_macos__dss_up_runs_every_role_and_keeps_its_data(tmp_path: Path) -> Non
         succeed(cluster, "lock", "run", "mac", "--", "true")
         succeed(cluster, "queue", "create", "mac")
         succeed(cluster, "queue", "send", "mac", "hello")
-        succeed(cluster, "cache", "put", "mac", "15", "--ttl", "600")
+        succeed(cluster, "cache", "set", "mac", "15", "--ttl", "600")
         assert cluster.stop() == 0
         cluster.start()
         assert "hello" in succeed(cluster, "queue", "receive", "mac", "--wait", "20")

@@ -49,10 +49,10 @@ def test_example_commands__work_as_printed(cluster: Cluster) -> None:
     got = dss("queue", "receive", "try", "--wait", "5", "--ack", env=env)
     assert got.returncode == 0, got.stderr
     assert '{"id": 1}' in got.stdout
-    put = dss("cache", "put", "try", "42", env=env)
+    put = dss("cache", "set", "try", "42", env=env)
     assert put.returncode == 0, put.stderr
     assert dss("cache", "get", "try", env=env).stdout == "42"
-    for view in (["ring"], ["partitions"], ["lock", "ls"], ["queue", "stats", "try"],
+    for view in (["ring"], ["partitions"], ["lock", "list"], ["queue", "stats", "try"],
                  ["queue", "stats"], ["cache", "line", "try"], ["cache", "stats"]):  # fmt: skip
         for extra in ([], ["--json"]):
             shown = dss(*view, *extra, env=env)

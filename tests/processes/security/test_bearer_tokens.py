@@ -81,7 +81,7 @@ def test_sdk__locks_queues_and_cache_with_a_token_and_a_clear_error_without(
         async with connect(guarded.endpoints(), token=CLIENT) as client:
             async with client.lock("auth/a", wait=5) as held:
                 assert held.token > 0
-            await client.cache.put("auth/b", b"1")
+            await client.cache.set("auth/b", b"1")
             assert await client.cache.get("auth/b") == b"1"
         async with connect(guarded.endpoints()) as client:
             with pytest.raises(Unauthenticated, match="DSS_TOKEN"):

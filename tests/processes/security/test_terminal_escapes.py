@@ -88,7 +88,6 @@ queue schedules TEXT
 queue delete TEXT --yes
 queue show TEXT
 """.strip().splitlines()
-ALIASES = {"ls", "put", "put-many", "rm"}
 NOT_RUN = {"cache stats", "queue restore"}
 
 
@@ -191,4 +190,4 @@ def test_list_of_commands__is_complete() -> None:
     covered = {" ".join(line.split()[:2]) for line in COMMANDS} | NOT_RUN
     for group in ("lock", "queue", "task", "cache"):
         parsers = subcommands(subcommands(build_parser())[group])
-        assert {f"{group} {name}" for name in parsers.keys() - ALIASES} <= covered
+        assert {f"{group} {name}" for name in parsers} <= covered

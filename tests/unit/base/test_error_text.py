@@ -12,8 +12,7 @@ from helpers.in_process.queue_servers import run_with_queue_servers
 def test_messages_of_released_nodes__are_recognized() -> None:
     assert error_text.is_unknown_route("no route GET /v1/x; GET /docs lists them")
     assert not error_text.is_unknown_route("key 'no route ' is not in the cache")
-    assert error_text.is_unknown_op("unknown op 'release'; known: ack, nack")
-    assert error_text.is_unknown_field("field 'ttl_ms': Object contains unknown field `ttl_ms`")
+    assert error_text.is_unknown_request("invalid", "unknown op 'release'; known: ack, nack")
     invalid_item = "field 'messages[...].key': Expected `str`, got `int`"
     assert error_text.is_about_item(invalid_item, "messages")
     assert not error_text.is_about_item(invalid_item, "receipts")
@@ -51,9 +50,11 @@ def test_current_node__sends_the_phrases_that_released_clients_match() -> None:
         stream = await servers.stream()
         await stream.one("queue.put", queue="q", settings={})
         _, error = await stream.one("no_such_op", queue="q")
-        assert error_text.is_unknown_op(error["message"])
+        assert error_text.is_unknown_request(error["code"], error["message"])
         _, error = await stream.one("purge", queue="q", no_such_field=1)
-        assert error_text.is_unknown_field(error["message"])
+        assert "upgrade the nodes" in error_text.with_upgrade_advice(
+            error["code"], error["message"]
+        )
         _, error = await stream.one("send", queue="q", messages=[{"body_json": b"1", "key": 1}])
         assert error_text.is_about_item(error["message"], "messages")
 

@@ -322,35 +322,17 @@ def test_create__sends_only_what_is_given(serve: Callable[..., Node]) -> None:
     assert node.requests == [("PATCH /v1/queues/jobs", {"max_length": 5})]
 
 
-@pytest.mark.parametrize("there", [True, False])
-def test_create_on_an_older_node__keeps_the_other_settings(
-    serve: Callable[..., Node], there: bool
-) -> None:
-    old = {"name": "jobs", "visibility_ms": 7, "max_length": 6, "version": 2}
-    missing = (404, {"code": "unknown_queue", "detail": "no"})
-    node = serve(
-        {
-            "PATCH .*": (405, {"code": "method_not_allowed", "detail": "no"}),
-            "GET .*": (200, old) if there else missing,
-            "PUT .*": (200, old),
-        }
-    )
-    assert dss(node, "queue", "create", "jobs", "--max-length", "5") == 0
-    expected = {"visibility_ms": 7, "max_length": 5} if there else {"max_length": 5}
-    assert node.requests[-1] == ("PUT /v1/queues/jobs", expected)
-
-
-def test_release__by_receipt_and_as_a_nack_at_an_older_node(
+def test_release__by_receipt_and_with_the_remedy_at_an_older_node(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:
     done = (200, {"results": [{"ok": True}]})
     node = serve({"POST /v1/queues/jobs/release": done})
     assert dss(node, "queue", "release", "jobs", "r1") == 0
     assert capsys.readouterr().out == "released 1 of 1\n"
-    unknown = (404, {"code": "not_found", "detail": "no route"})
+    unknown = (404, {"code": "unknown_route", "detail": "no route POST /v1/queues/jobs/release"})
     node = serve({"POST .*/release": unknown, "POST .*/nack": done})
-    assert dss(node, "queue", "release", "jobs", "r1") == 0
-    assert capsys.readouterr().out == "released (counted as attempts) 1 of 1\n"
+    assert dss(node, "queue", "release", "jobs", "r1") == 1
+    assert "upgrade the nodes first" in capsys.readouterr().err
 
 
 def test_receive_and_ack__by_receipt(

@@ -18,7 +18,7 @@ QUESTIONS = {
     "cache delete-many --prefix=": "all cache keys?",
     "cache delete-many --prefix= --no-keep-control-state": "all cache keys, including",
     "cache delete-many --prefix celery/": "including any that tasks need",
-    "cache rm --prefix a/ --keep-control-state": 'start with "a/"?',
+    "cache delete-many --prefix a/ --keep-control-state": 'start with "a/"?',
     "lock break orders": '"orders" from all its holders',
     "members remove lock-2": "remove lock-2",
     "store adopt 5f3a": "from installation 5f3a",
@@ -91,7 +91,7 @@ def test_counts_are_unknown__the_queue_does_not_count_as_empty(execute, verb):
 @pytest.mark.parametrize(("job_control", "asks"), [("-m", True), ("+m", False)])
 def test_real_terminal__a_typed_command_asks_but_one_in_a_script_does_not(serve, job_control, asks):
     node = serve({".*": (200, {"deleted": 0, "next": None})})
-    command = [sys.executable, "-m", "dss.cli.main", "cache", "rm", "--prefix=a"]
+    command = [sys.executable, "-m", "dss.cli.main", "cache", "delete-many", "--prefix=a"]
     login = "import os, sys; os.login_tty(os.dup(0)); os.execvp('sh', sys.argv[1:])"
     shell = ["sh", job_control, "-c", '"$@"; exit', "sh", *command, f"--endpoints={node.url}"]
     with ExitStack() as stack:

@@ -195,7 +195,7 @@ def test_queue__sends_receives_and_acknowledges() -> None:
 def test_cached_value__round_trips(value: Any) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         assert await client.cache.get("a/b", "none") == "none"
-        assert await client.cache.put("a/b", value, ttl=5) == '"7"'
+        assert await client.cache.set("a/b", value, ttl=5) == '"7"'
         assert "a/b" in fake.values
         assert await client.cache.get("a/b", "none") == value
         assert await client.cache.delete("a/b") is True
@@ -207,7 +207,7 @@ def test_cached_value__round_trips(value: Any) -> None:
 def test_unavailable_for_a_while__is_retried() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         fake.unready_puts = 3
-        await client.cache.put("k", 1)
+        await client.cache.set("k", 1)
         assert await client.cache.get("k") == 1
 
     run_with_fake_cluster(scenario)

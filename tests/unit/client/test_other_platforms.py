@@ -24,7 +24,7 @@ assert boottime_ms() / 1000 <= clock_s() <= now_s()
 
 async def main():
     async with connect() as client, client.lock("a") as held:
-        await client.cache.put("k", "v")
+        await client.cache.set("k", "v")
         await client.queue("q").send("hello")
         print(held.is_safe)
 

@@ -33,7 +33,6 @@ ASYNC_ONLY = {
         "unwatch",
         "until_lost",
     },  # internal, except until_lost (sync: guard(on_lost=…))
-    "LockHandle": {"acquire_as", "release_as"},
     "Session": {"do", "end", "follow", "hurry", "lose", "skip"},
     "Worker": {"lifespan", "send_many_blocking", "main"},  # sync: run
 }

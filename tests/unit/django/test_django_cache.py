@@ -118,7 +118,7 @@ def test_clear__forgets_its_own_prefix_and_nothing_else(tmp_path: Path, prefix: 
             each.set_many({"n": 1, "text": "a", long: "b"})
             each.incr("n")
         plain = ["not/of/django", f"{prefix}:1:n", "django"]
-        others.put_many(dict.fromkeys(plain, 1))
+        others.set_many(dict.fromkeys(plain, 1))
         mine[0].clear()
         for each in mine:
             assert each.get_many(["n", "text", long]) == {}
@@ -148,14 +148,14 @@ def test_pickle_that_this_project_has_not_signed__is_not_read(tmp_path: Path) ->
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         data = pickle.dumps(Harmful())
         for forged in (data, bytes(32) + data, b"", b"short"):
-            others.put(cache._key("k", None), forged)
+            others.set(cache._key("k", None), forged)
             assert cache.get("k", "none") == "none"
             assert cache.get_many(["k"]) == {}
         assert cache.get_or_set("k", lambda: "mine") == "mine"
         assert cache.get("k") == "mine"
         # A signature for one key is not valid for another key.
         cache.set("a", "of a")
-        others.put(cache._key("b", None), others.get(cache._key("a", None)))
+        others.set(cache._key("b", None), others.get(cache._key("a", None)))
         assert cache.get("b") is None
         assert Harmful.harmed == 0
 
@@ -166,11 +166,11 @@ def test_unsigned_value__is_a_miss_unless_it_is_an_integer(tmp_path: Path) -> No
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         made_up = ({"_auth_user_id": "1"}, [1], "text", "9" * 5_000, "\u0663", 2**70, 0.5, True)
         for value in made_up:
-            others.put(cache._key("k", None), value)
+            others.set(cache._key("k", None), value)
             assert cache.get("k", "none") == "none"
             assert cache.get_many(["k"]) == {}
         for number in (7, "-7"):
-            others.put(cache._key("k", None), number)
+            others.set(cache._key("k", None), number)
             assert cache.get("k") == int(number)
 
     run_with_backend(tmp_path, scenario)

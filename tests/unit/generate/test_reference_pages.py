@@ -6,7 +6,6 @@ import re
 import pytest
 from prometheus_client import generate_latest
 
-from dss.cli.common.options import ALIASES
 from dss_operator.metrics import Metrics
 from tools.generate.render_cli import render_cli_page
 from tools.generate.render_metrics import operator_metrics
@@ -26,11 +25,9 @@ def test_python_page__has_every_export(module: str) -> None:
 
 
 @pytest.mark.xdist_group("generated")
-def test_python_page__has_public_methods_and_omits_internal_ones_and_aliases() -> None:
+def test_python_page__has_public_methods_and_omits_internal_ones() -> None:
     page = render_python_page()
     assert "#### Cache.set\n" in page
-    assert "#### Cache.put\n" not in page
-    assert "Alias: `put`." in page
     assert "### sync.Held.guard\n" in page
     assert "SDK's own" not in " ".join(page.split())
     for owner, names in INTERNAL.items():
@@ -42,7 +39,6 @@ def test_cli_page__has_commands_without_aliases_and_shared_options_once() -> Non
     page = render_cli_page()
     headings = re.findall(r"^### (.*)$", page, re.MULTILINE)
     assert {"dss up", "dss cache set", "kubectl dss hand-over"} <= set(headings)
-    assert not [each for each in headings if each.split()[-1] in ALIASES]
     assert page.count("\n- `--endpoints") == 1
 
 

@@ -16,7 +16,6 @@ TRACED_ELSEWHERE = {
     "Election.campaign": "Acquisitions.acquire",
     "Election.resign": "Acquisitions._release",
     "LockHandle.acquire": "Acquisitions.acquire",
-    "LockHandle.acquire_as": "Acquisitions.acquire",
     "LockHandle.release": "Acquisitions._release",
     "Session.end": "SessionPool.end_session",
     "Task.result": "Cache.wait_for",

@@ -73,7 +73,6 @@ class CacheFetcher:
         self._prefixes = tuple(prefixes)
         self._retry_s = min(wait_s, RETRY_S_MAX)
         self._outage_deadline_s: float | None = None
-        self._has_skipped = False
 
     def values(self, is_wanted: Callable[[str], bool] = bool) -> Iterator[SavedValue]:
         """List all keys once, and yield the chosen values among those that are wanted."""
@@ -88,8 +87,6 @@ class CacheFetcher:
                 after = page["next"]
         except (CliError, msgspec.MsgspecError) as error:
             raise Unavailable(str(error)) from error
-        if self._has_skipped:
-            raise Unavailable("saving other keys than those of tasks needs newer cache nodes")
 
     def _selects(self, key: str, saved: SavedValue | None = None) -> bool:
         """Return True to save a key or, before its value is known, to read it. Count the rest."""
@@ -108,34 +105,10 @@ class CacheFetcher:
 
     def _values(self, keys: list[str]) -> Iterator[SavedValue]:
         while keys:
-            try:
-                body = self.request("POST", "/v1/cache:export", {"keys": keys[:BATCH_ITEMS_MAX]})
-            except Problem as problem:
-                if problem.status not in (404, 405):
-                    raise
-                yield from filter(None, map(self._from_older_node, keys))
-                return
+            body = self.request("POST", "/v1/cache:export", {"keys": keys[:BATCH_ITEMS_MAX]})
             found = msgspec.msgpack.decode(body.body, type=list[SavedValue | None])
             yield from filter(None, found)
             keys = keys[len(found) :]
-
-    def _from_older_node(self, key: str) -> SavedValue | None:
-        if not is_needed_by_tasks(key) and _is_result(key) is False:
-            self._has_skipped = True
-            return None
-        try:
-            response = self.request("GET", f"/v1/cache:value{query(key=key)}")
-        except Problem as problem:
-            if problem.code != "not_found":
-                raise
-            return None
-        ttl_ms, now_ms = int(response.headers.get("dss-ttl-ms", 0)), time.time_ns() // 1_000_000
-        saved = SavedValue(key, response.body, response.headers["content-type"], ttl_ms, now_ms)
-        if is_needed_by_tasks(key) or _is_result(key, saved):
-            return saved
-        # A plain read hides a value's tags, and without them it could never be invalidated.
-        self._has_skipped |= self._selects(key, saved)
-        return None
 
     def request(self, method: str, path: str, body: Any = None) -> Response:
         """Send a request. Retry it, unless the current outage has already lasted too long."""

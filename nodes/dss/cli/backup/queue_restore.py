@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import asdict, replace
 
-from dss.base.levels import HISTORY_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.backup.large_messages import LargeMessages
 from dss.cli.backup.listing import open_backup
@@ -54,7 +53,7 @@ def restore(args: argparse.Namespace) -> int:
     if history and settings.history_ms is None:
         print(
             f"warning: {name!r} has no history, so the backup's history is not restored. To get "
-            f"it, restore with --as OTHER into a cluster at feature level {HISTORY_LEVEL}",
+            "it, restore with --as OTHER",
             file=sys.stderr,
         )
     try:

@@ -8,18 +8,16 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base import error_text
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.escapes import escape_controls
 from dss.base.limits import CACHE_TTL_MS_MIN
 from dss.cli.common.http import CliError, HttpClient, Problem, query, segment
-from dss.server.core.queues.commands import RESTORE_LEVEL, KeySettings, QueueSettings
+from dss.server.core.queues.commands import KeySettings, QueueSettings
 from dss.server.services.queues.admin.restore import RestoreStatus
 from dss.server.storage.cache_files import SavedValue
 
 _RETRY_DELAY_S: Final = 0.5
 _BAD_DEAD_LETTER_QUEUE: Final = ("unknown_queue", "ordered_target", "limited_target")
-_HISTORY_SETTINGS: Final = ("history_ms", "history_max_bytes")
 
 
 class TargetQueue:
@@ -80,12 +78,6 @@ class TargetQueue:
         try:
             return self._post()
         except Problem as problem:
-            if problem.code in ("unknown_route", "feature_level"):
-                raise CliError(
-                    f"restoring a queue needs feature level {RESTORE_LEVEL}: upgrade all nodes, "
-                    "and check the level with dss members list",
-                    code="feature_level",
-                ) from problem
             if problem.code != "unknown_queue":
                 raise
         return None
@@ -99,11 +91,6 @@ class TargetQueue:
             field = problem.document.get("field")
             if field == "partitions":
                 fields[field] = problem.document["limit"]
-            elif fields.keys() & _HISTORY_SETTINGS and (
-                problem.code == "feature_level" or error_text.is_unknown_field(str(problem))
-            ):
-                for name in _HISTORY_SETTINGS:
-                    fields.pop(name, None)
             elif "dead_letter_queue" in fields and (
                 field == "dead_letter_queue" or problem.code in _BAD_DEAD_LETTER_QUEUE
             ):

@@ -5,7 +5,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dss.cli.common.options import (
-    add_aliases,
     add_command,
     add_group,
     add_yes,
@@ -74,7 +73,6 @@ def add_cache(commands: Commands) -> None:
     )  # fmt: skip
     _add_incr_arguments(parsers["incr"])
     _add_delete_many_arguments(parsers["delete-many"])
-    add_aliases(cache)
 
 
 def _add_incr_arguments(parser: argparse.ArgumentParser) -> None:

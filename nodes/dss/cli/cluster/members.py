@@ -10,7 +10,6 @@ import time
 from typing import Any, Final
 
 from dss.base.errors import EXIT_TRY_AGAIN
-from dss.base.levels import BASE_LEVEL
 from dss.cli.cluster import rebalance
 from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
@@ -32,7 +31,7 @@ each Raft group to elect a leader.
 def list_(args: argparse.Namespace) -> int:
     client = http_client(args)
     view = _view(client)
-    with contextlib.suppress(CliError):  # an older release, or no partition table yet
+    with contextlib.suppress(CliError):  # no partition table yet
         view["queue_nodes"] = client.request("lock", "GET", _QUEUE_PATH).json()["nodes"]
     _show(args, view)
     if _is_interactive() and not args.json and "queue_nodes" in view:
@@ -144,7 +143,7 @@ def _show(args: argparse.Namespace, view: dict[str, Any]) -> None:
             _state(member),
             member["lag"],
             duration(member["last_contact_ms"]),
-            group.get("feature_level", BASE_LEVEL),  # absent in older releases
+            group["feature_level"],
             member.get("supports_level"),
             member["incarnation"][:8],
         )

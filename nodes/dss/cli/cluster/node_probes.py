@@ -76,7 +76,7 @@ def is_linked(node: dict[str, Any], probes: dict[str, Probe]) -> bool:
     witnesses = [one for one in probes.values() if node["id"] in one.get("connected", ())]
     if not witnesses:
         return bool(node.get("up"))
-    # Cache nodes stay connected to a paused peer, and older ones do not report its silence.
+    # Cache nodes stay connected to a paused peer, so the other roles are better witnesses.
     if node["role"] == "cache" and any(one.get("role") != "cache" for one in probes.values()):
         witnesses = [one for one in witnesses if one["role"] != "cache"]
     return any(node["id"] not in one["links_silent"] for one in witnesses)
@@ -125,7 +125,7 @@ def _probe(client: HttpClient, url: str) -> Probe | None:
 
 
 def _add_state(client: HttpClient, url: str, found: Probe) -> None:
-    with contextlib.suppress(Problem):  # older releases lack the route
+    with contextlib.suppress(Problem):  # The token may lack the scope.
         response = client.get_from(url, "/v1/node")
         report = response.json() if response is not None else {}
         found |= {key: report[key] for key in _REPORTED if key in report}
@@ -137,4 +137,4 @@ def _add_state(client: HttpClient, url: str, found: Probe) -> None:
         if (response := client.get_from(url, "/v1/raft/status")) is not None:
             raft = response.json()
             found["groups"] = raft["groups"]
-            found["supports"] = raft.get("feature_level")  # absent before feature levels
+            found["supports"] = raft["feature_level"]

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from dss.cli.common.options import (
-    add_aliases,
     add_command,
     add_counts,
     add_group,
@@ -325,7 +324,6 @@ def _add_members(commands: Commands) -> None:
                 help="show which replicas would move, without changing anything (queue nodes only)",
             )
     add_yes(members.choices["remove"])
-    add_aliases(members)
 
 
 def _add_store(commands: Commands) -> None:

@@ -32,7 +32,7 @@ def is_queue_node(client: HttpClient, args: argparse.Namespace) -> bool:
     role = next((n.get("role") for n in client.list_nodes() if n.get("id") == args.node_id), None)
     matches = role == "queue"
     if role is None:  # the node that responded may not know a new queue node yet
-        with contextlib.suppress(Problem):  # older lock nodes do not have this route
+        with contextlib.suppress(Problem):  # There may be no partition table yet.
             response = client.request("lock", "GET", _PATH).json()
             matches = args.node_id in (node["node_id"] for node in response["nodes"])
     if not matches and getattr(args, "dry_run", False):

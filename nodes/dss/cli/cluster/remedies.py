@@ -130,7 +130,7 @@ class Remediator:
         """Add a restart to the peers' Raft events, which the console shows.
 
         The requests run in the background, so that a slow peer cannot delay the restart. Failures
-        are ignored. A node of an older release lacks the route.
+        are ignored.
         """
 
         def notify(url: str) -> None:

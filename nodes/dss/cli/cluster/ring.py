@@ -91,7 +91,7 @@ def fetch_partitions(client: HttpClient) -> list[dict[str, Any]]:
         for row in body["items"]:
             number = row["partition"]
             if "voters" in row or (row["leader"] is not None and number not in known):
-                known[number] = row  # prefer the leader's entry; older releases omit `voters`
+                known[number] = row  # prefer the leader's entry
     return [known.get(row["partition"], {**row, "leader": None}) for row in partitions]
 
 

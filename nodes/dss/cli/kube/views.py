@@ -167,12 +167,6 @@ def tokens(cluster: Cluster, args: argparse.Namespace) -> int:
     elif args.name in found:
         role, value = found[args.name]
         output.show({"token": args.name, "role": role, "value": value}, value)
-    elif args.name == "viewer":
-        raise CliError(
-            "there is no viewer token yet. The operator generates it once every node is ready and "
-            "upgraded, and spec.featureLevelMax no longer allows a rollback to a release without "
-            f"that role. The other tokens are: {', '.join(found)}"
-        )
     else:
         raise CliError(f"no token {args.name}: expected one of {', '.join(found)}", EXIT_USAGE)
     return 0

@@ -184,16 +184,7 @@ def break_(args: argparse.Namespace) -> int:
     client, path = http_client(args), f"/v1/locks/{segment(args.name)}"
     if args.token:
         body = {"tokens": args.token, "reason": args.reason or ""}
-        try:
-            found = client.request("lock", "POST", f"{path}/break", body).json()
-        except Problem as problem:
-            if problem.code != "feature_level" and problem.status not in (404, 405):
-                raise
-            raise CliError(
-                "nothing was released: --token needs feature level 5. Finish the upgrade, or omit "
-                "--token to release the lock from whichever client holds it",
-                code="feature_level",
-            ) from None
+        found = client.request("lock", "POST", f"{path}/break", body).json()
     else:
         if should_ask(args):
             confirm(f'take lock "{args.name}" from all its holders, which may still be working?')

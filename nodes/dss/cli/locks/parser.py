@@ -8,7 +8,6 @@ from dss.base.limits import (
     SESSION_TTL_MS_MIN,
 )
 from dss.cli.common.options import (
-    add_aliases,
     add_command,
     add_group,
     add_wait,
@@ -76,7 +75,6 @@ def add_lock(commands: Commands) -> None:
     )  # fmt: skip
     break_.add_argument("--reason", help="text to record in the lock's history")
     add_yes(break_)
-    add_aliases(lock)
 
 
 def _ttl(text: str) -> float:

@@ -29,7 +29,7 @@ def _read(args: argparse.Namespace, listing: str) -> dict[str, Any]:
 
 def _warn_of_omissions(found: dict[str, Any]) -> None:
     if nodes := ", ".join(found["missing_nodes"]):
-        warning = f"warning: this omits the workers of {nodes} (down, or of an older release)"
+        warning = f"warning: this omits the workers of {nodes} (down)"
         print(escape_controls(warning), file=sys.stderr)
     if found.get("total", 0) > len(found.get("items", ())):
         print(f"warning: showing {len(found['items']):,} of {found['total']:,}", file=sys.stderr)

@@ -17,7 +17,7 @@ from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import Output, duration
 from dss.cli.common.suggestions import command
 from dss.cli.queues import keys
-from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, dead_match, summary_of
+from dss.cli.queues.nodes import QueueClient, dead_match, summary_of
 from dss.cli.queues.rates import format_setting, with_timed_pause
 from dss.cli.queues.states import count_label
 
@@ -51,10 +51,7 @@ def show(args: argparse.Namespace) -> int:
     client = QueueClient(args)
     settings = client.request("GET", args.queue).json()
     stats = client.request("GET", args.queue, "/stats").json()
-    try:
-        consumers = client.request("GET", args.queue, "/consumers").json()["items"]
-    except UnsupportedRoute:
-        consumers = []
+    consumers = client.request("GET", args.queue, "/consumers").json()["items"]
     counts = [f"{stats[state]} {count_label(state)}" for state in _LIVE_STATES if stats.get(state)]
     shown = with_timed_pause(settings, stats.get("pause_left_ms"))
     rows = [

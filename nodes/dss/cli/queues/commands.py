@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from dss.base.error_text import is_unknown_field, managed_settings
+from dss.base.error_text import managed_settings
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.common.http import CliError, Problem
@@ -16,7 +16,7 @@ from dss.cli.common.suggestions import command
 from dss.cli.queues import keys
 from dss.cli.queues.input import BodyParser, check_message_ids
 from dss.cli.queues.keys import with_burst
-from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, announce_created, body_of, sent_line
+from dss.cli.queues.nodes import QueueClient, announce_created, body_of, sent_line
 from dss.cli.queues.rates import format_setting
 from dss.cli.queues.states import count_label
 
@@ -46,12 +46,7 @@ def create(args: argparse.Namespace) -> int:
         history_max_bytes=args.history_max_bytes,
     )
     settings = {name: None if value == "" else value for name, value in given.items()}
-    try:
-        result = _create(QueueClient(args), args.queue, settings)
-    except Problem as problem:
-        if is_unknown_field(str(problem)):
-            problem.args = (f"{problem}: the queue node runs an older release. Upgrade it first",)
-        raise
+    result = QueueClient(args).request("PATCH", args.queue, "", settings).json()
     managed = result.get("managed", {})
     if kept := [name for name in settings if name in managed.get("settings", ())]:
         warning = managed_settings(args.queue, managed["by"], kept)
@@ -130,7 +125,7 @@ def _send(client: QueueClient, queue: str, message: dict[str, Any]) -> Any:
     except Problem as problem:
         if problem.status != 404:
             raise
-    _create(client, queue, {})
+    client.request("PATCH", queue, "", {})
     announce_created(queue)
     return client.request("POST", queue, "/messages", message).json()
 
@@ -175,10 +170,7 @@ def extend(args: argparse.Namespace) -> int:
 
 
 def release(args: argparse.Namespace) -> int:
-    try:
-        return _settle_receipts(args, "release", "released")
-    except UnsupportedRoute:  # older nodes only have nack, which counts as a delivery attempt
-        return _settle_receipts(args, "nack", "released (counted as attempts)")
+    return _settle_receipts(args, "release", "released")
 
 
 def withdraw(args: argparse.Namespace) -> int:
@@ -225,22 +217,6 @@ def _key_line(one: dict[str, Any]) -> str:
     key = "(no key)" if one["key"] is None else dumps(one["key"])
     limit = f", throttled by {one['throttled_by']}" if one["throttled_by"] else ""
     return f"{key}: {one['ready']} waiting, {one['leased']} running{limit}"
-
-
-def _create(client: QueueClient, queue: str, given: dict[str, Any]) -> Any:
-    """Create the queue with the `given` settings. If it exists, update only those settings."""
-    try:
-        return client.request("PATCH", queue, "", given).json()
-    except UnsupportedRoute:  # older nodes only have PUT, which replaces all settings
-        pass
-    try:
-        found = client.request("GET", queue).json()
-    except Problem as problem:
-        if problem.status != 404:
-            raise
-        found = {}
-    present = {name: found[name] for name in found if name not in ("name", "version")}
-    return client.request("PUT", queue, "", {**present, **given}).json()
 
 
 def _settle_receipts(args: argparse.Namespace, verb: str, done: str, **more: Any) -> int:

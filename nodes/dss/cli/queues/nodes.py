@@ -2,22 +2,14 @@
 
 import argparse
 import sys
-from typing import Any, Final
+from typing import Any
 
 from dss.base import error_text
-from dss.base.errors import EXIT_FAILED
 from dss.cli.common.connect import http_client
-from dss.cli.common.http import CliError, Problem, Response, segment
+from dss.cli.common.http import Problem, Response, segment
 from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import escape_controls
 from dss.cli.common.suggestions import command
-
-_NO_SUCH_ROUTE: Final = ("not_found", "unknown_route")
-_NOT_ALLOWED: Final = 405
-
-
-class UnsupportedRoute(CliError):
-    """The node runs an older release that lacks this route, so the request was not executed."""
 
 
 class QueueClient:
@@ -34,18 +26,11 @@ class QueueClient:
 
         Raises:
             Problem: the node returned an error. Advice in its message is rewritten as commands.
-            UnsupportedRoute: the node is too old for this request.
         """
         route = f"/v1/queues{queue and '/'}{segment(queue)}{path}"
         try:
             return self._nodes.request("queue", method, route, body, wait_ms=wait_ms)
         except Problem as problem:
-            if problem.status == _NOT_ALLOWED or problem.code in _NO_SUCH_ROUTE:
-                raise UnsupportedRoute(
-                    f"{problem}: the queue node runs an older release. Upgrade it first",
-                    EXIT_FAILED,
-                    problem.code,
-                ) from None
             problem.args = (in_commands(str(problem), self._args, queue),)
             raise
 

@@ -16,7 +16,6 @@ from dss.base.limits import (
 )
 from dss.base.names import has_dot_segment
 from dss.cli.common.options import (
-    add_aliases,
     add_command,
     add_group,
     add_require_complete,
@@ -121,7 +120,6 @@ def add_queue(commands: Commands) -> None:
     _add_consumer_arguments(parsers)
     _add_admin_arguments(parsers)
     _add_restore(queue)
-    add_aliases(queue)
 
 
 def _add_create_arguments(parser: argparse.ArgumentParser) -> None:

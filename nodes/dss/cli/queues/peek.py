@@ -5,11 +5,10 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
-from dss.base import error_text
-from dss.base.errors import EXIT_FAILED, EXIT_USAGE
-from dss.cli.common.http import CliError, Problem, query
+from dss.base.errors import EXIT_USAGE
+from dss.cli.common.http import CliError, query
 from dss.cli.common.output import Output, duration, escape_controls, truncate
-from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, body_of, dead_match, summary_of
+from dss.cli.queues.nodes import QueueClient, body_of, dead_match, summary_of
 from dss.cli.queues.states import state_cell, waiting_reason
 
 SEARCH_REQUESTS_MAX: Final = 10
@@ -59,15 +58,7 @@ def read_page(
     items: list[Item] = []
     while True:
         target = path + query(limit=limit - len(items), cursor=cursor, **filters)
-        try:
-            page: dict[str, Any] = client.request("GET", args.queue, target).json(exact=True)
-        except Problem as problem:
-            if filters.get("search") and error_text.is_unknown_field(str(problem)):
-                raise UnsupportedRoute(
-                    "the queue node runs an older release, which cannot search. Upgrade it first",
-                    EXIT_FAILED,
-                ) from None
-            raise
+        page: dict[str, Any] = client.request("GET", args.queue, target).json(exact=True)
         items = page["items"] + items if filters.get("newest") else items + page["items"]
         cursor, requests = page.get("next"), requests + 1
         is_searched = len(items) == limit or requests == SEARCH_REQUESTS_MAX

@@ -5,14 +5,12 @@ import json
 import re
 import sys
 import time
-from base64 import b64decode
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from dss.base import task_formats
 from dss.base.control_keys import SCHEDULES_PREFIX
-from dss.base.errors import EXIT_FAILED, Invalid, Unavailable
+from dss.base.errors import EXIT_FAILED, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_MAX
 from dss.base.task_formats import Notifications
 from dss.cli.common.connect import http_client
@@ -20,7 +18,7 @@ from dss.cli.common.http import CliError, Problem, query
 from dss.cli.common.output import BAD, Output, Styled, duration
 from dss.cli.common.suggestions import command
 from dss.cli.queues.activity import find_running
-from dss.cli.queues.nodes import QueueClient, UnsupportedRoute
+from dss.cli.queues.nodes import QueueClient
 from dss.cli.queues.notifications import notifications_in, notify_callers
 from dss.cli.queues.peek import Item, read_page
 from dss.cli.queues.states import UNFINISHED
@@ -39,12 +37,13 @@ def cancel(args: argparse.Namespace) -> int:
         if message.get("waiting", {}).get("reason") == "prefetched":
             recall = {"id": message["id"], "deliveries": message["deliveries"], "prefetched": True}
             client.request("POST", args.queue, "/interrupt", recall, wait_ms=10_000)
-        notifications = _cancel_waiting(args, client, message) or _withdraw(args, client, message)
+        notifications = _cancel_waiting(args, client, message)
     except Problem as problem:
         if problem.code in ("leased", "not_prefetched"):
+            stop = command(args, "task", "cancel", args.queue, message["id"])
             problem.args = (
                 f"message {message['id']} was not cancelled: a worker has received it, and may be "
-                f"running it. To stop it: {_stop_command(args, client, message['id'])}",
+                f"running it. To stop it: {stop}",
             )
         raise
     task = message.get("task")
@@ -54,53 +53,14 @@ def cancel(args: argparse.Namespace) -> int:
     return 0
 
 
-def _cancel_waiting(
-    args: argparse.Namespace, client: QueueClient, message: Item
-) -> Notifications | None:
-    """Cancel a message that is not leased. Return None if that needs newer nodes."""
+def _cancel_waiting(args: argparse.Namespace, client: QueueClient, message: Item) -> Notifications:
+    """Cancel a message that is not leased."""
     body = {"id": message["id"], "by": "message", "leased": False}
-    try:
-        status = client.request("POST", args.queue, "/tasks/cancel", body).json(exact=True)
-    except UnsupportedRoute:
-        return None
-    except Problem as problem:
-        if problem.code != Unavailable.code:  # The partition's leader may run an older release.
-            raise
-        return None
+    status = client.request("POST", args.queue, "/tasks/cancel", body).json(exact=True)
     if status["state"] != "cancelled":
         text = f"message {message['id']} was not cancelled: its state is now {status['state']}"
         raise CliError(text, EXIT_FAILED, "unknown_message")
     return notifications_in(status)
-
-
-def _withdraw(args: argparse.Namespace, client: QueueClient, message: Item) -> Notifications:
-    """Delete a message from older nodes, which do not derive the notifications."""
-    task, headers = message.get("task"), message.get("headers") or {}
-    if task_formats.WORKFLOW_HEADER in headers:
-        size = str(task_formats.NOTICE_MESSAGE_BYTES_MAX)
-        page = read_page(args, "/messages", 1, None, id=message["id"], body_bytes_max=size)
-        message = next(iter(page["items"]), message)
-    client.request("POST", args.queue, "/withdraw", {"id": message["id"]})
-    queue = message.get("source", args.queue)
-    if task and task["framework"] in ("worker", "django"):
-        return task_formats.worker_notifications(queue, message["id"], time.time())
-    if task and task["framework"] == "celery" and "id" in task:
-        body = b64decode(message.get("body_base64", ""))
-        return task_formats.celery_notifications(
-            queue, task["name"], task["id"], headers, body, time.time(), is_ordered=False
-        )
-    return Notifications()
-
-
-def _stop_command(args: argparse.Namespace, client: QueueClient, task_id: str) -> str:
-    """Return the command that stops a running task on the cluster's release."""
-    try:
-        read_status(client, args.queue, "0-0", "message")
-    except UnsupportedRoute:
-        return command(args, "queue", "interrupt", args.queue, task_id)
-    except CliError:  # The node has the route.
-        pass
-    return command(args, "task", "cancel", args.queue, task_id)
 
 
 def run_now(args: argparse.Namespace) -> int:
@@ -119,12 +79,7 @@ def _find(args: argparse.Namespace) -> Item:
     message = None if args.by == "task" else _message_with_id(args)
     # The queues of these workers hold no tasks with an id that a program has chosen.
     is_unique = message and message.get("task", {}).get("framework") in ("worker", "django")
-    try:
-        tasks = [] if args.by == "message" or is_unique else _tasks_with_id(args)
-    except UnsupportedRoute:
-        if message is None:
-            raise
-        return message
+    tasks = [] if args.by == "message" or is_unique else _tasks_with_id(args)
     if message and (others := [one for one in tasks if one["id"] != message["id"]]):
         raise CliError(
             f"nothing was changed: {args.id} is the task id of {others[0]['task']['name']}, and "
@@ -149,7 +104,7 @@ def _not_waiting(args: argparse.Namespace) -> CliError:
         with suppress(CliError):
             state = "running" if find_running(args) else state
     if state in UNFINISHED:
-        stop = _stop_command(args, client, args.id)
+        stop = command(args, "task", "cancel", args.queue, args.id)
         text = f"nothing was changed: task {args.id} is {state}. To stop it: {stop}"
         return CliError(text, EXIT_FAILED, "leased")
     text = f'queue "{args.queue}" has no waiting message or task with the id {args.id}: '

@@ -1,6 +1,5 @@
 """The arguments of `dss worker` and `dss worker-health`."""
 
-import argparse
 import sys
 from functools import partial
 from typing import TYPE_CHECKING
@@ -61,8 +60,6 @@ def add_worker(commands: Commands) -> None:
         help="serve the HTTP probes /livez and /readyz: 8080 for that port of 127.0.0.1, :8080 "
         "for all interfaces, or IP:8080",
     )  # fmt: skip
-    # These abbreviations of --help would be ambiguous beside --health.
-    worker.add_argument("--h", "--he", action="help", help=argparse.SUPPRESS)
     _add_worker_health(commands)
 
 

@@ -172,9 +172,6 @@ class Cache:
         _add_value(args, stored_plain(value) or await stored_by_caller(value), ttl_ms, tags)
         return f'"{(await self._requests.call("set", args))[1]["version"]}"'
 
-    put = set
-    """An alias of `set`."""
-
     async def add(
         self, key: str, value: Any, *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> bool:
@@ -516,9 +513,6 @@ class Cache:
             return checked(await one_by_one(list(values), alone))
         request = Request("set_many", "items", item, _version, alone, idempotent=False)
         return await many(self._requests, request, list(values))
-
-    put_many = set_many
-    """An alias of `set_many`."""
 
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete several keys, and return how many had a value.

@@ -1,7 +1,7 @@
 """Writes or deletes many cache keys in batches, and reports a separate outcome for each key.
 
 A key that fails temporarily is retried in its own request. So is every key of a batch that the node
-rejects because of one bad item, or because its DSS version does not support batches.
+rejects because of one bad item.
 """
 
 import asyncio

@@ -5,8 +5,7 @@ import time
 from collections.abc import Container
 from typing import Any, Final
 
-from dss.base.error_text import is_unknown_field
-from dss.base.errors import Conflict, Invalid
+from dss.base.errors import Conflict
 from dss.client.cache.requests import CacheRequests
 from dss.client.clock import clock_s
 from dss.client.transport.base import Response
@@ -38,8 +37,8 @@ class IdempotentWrites:
         if clock_s() >= self._paused_until_s.get(op, 0.0):
             try:
                 return await self._requests.call_with_id(op, args, new_request_id(), accept)
-            except (Conflict, Invalid) as error:
-                if error.code not in _REFUSALS and not is_unknown_field(error.message):
+            except Conflict as error:
+                if error.code not in _REFUSALS:
                     raise
             self._paused_until_s[op] = clock_s() + PAUSE_S
         return await self._requests.call(op, args, accept)

@@ -14,7 +14,6 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.channel import CallTimeoutError, Channel
-from dss.client.transport.older_nodes import OlderNode
 from dss.client.transport.retries import RETRY_S
 
 CIRCUIT_OPEN_S: Final = 10.0
@@ -82,11 +81,7 @@ class CacheRequests:
         copy = near.find(key)
         if copy is not None:
             return 200, copy.body()
-        try:
-            return await self.call("get", {"key": key}, _MISS)
-        except OlderNode:
-            # The stream moved to a node without near-cache support. The next read is a plain one.
-            return await self.call("get", {"key": key}, _MISS)
+        return await self.call("get", {"key": key}, _MISS)
 
     def call(
         self,

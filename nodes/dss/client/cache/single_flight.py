@@ -42,7 +42,6 @@ from dss.client.cache.values import (
 from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
-from dss.client.transport.older_nodes import OlderNode
 from dss.client.typed_values.codec import is_slow_to_encode
 from dss.client.typed_values.comparison import Altered, Unusable
 from dss.client.user_code import run_user_code
@@ -61,10 +60,6 @@ waiting callers would otherwise load it one after another.
 _VARIANT: Final = "; dss-variant="
 """The content type parameter that stores `Variant.digest` with a cached value. The digest
 identifies the function arguments that affect the value but are not in its key.
-"""
-_NOT_STORED: Final = ("claim_ended", "feature_level")
-"""The error codes after which a loaded value is returned without being cached: the key changed
-during the load, or the node's release does not support load leases.
 """
 _log = logging.getLogger("dss.client")
 _running: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("dss_loads", default=())
@@ -246,9 +241,6 @@ class Loads:
             _log.debug("cache key %r counts as a miss: %s", options.key, error.message)
         except Indeterminate as error:
             _log.debug("cache key %r counts as a miss: %s", options.key, error.message)
-        except Conflict as error:
-            if error.code not in _NOT_STORED:
-                raise
         return None, ""
 
     async def _find(self, options: LoadOptions) -> tuple[Entry | None, str]:
@@ -426,9 +418,9 @@ class Loads:
         except OUTAGE_ERRORS as error:
             _log.debug("cache key %r was not stored: %s", options.key, error.message)
         except Conflict as error:
-            if error.code not in _NOT_STORED:
+            if error.code != "claim_ended":
                 raise
-            return error.code == "claim_ended"
+            return True  # The key has changed during the load.
         return False
 
     def give_up(self, key: str, claim: str, error: BaseException | None = None) -> None:
@@ -443,12 +435,8 @@ class Loads:
 
     def _release_lease(self, key: str, claim: str, *, failed: bool = False) -> None:
         async def release() -> None:
-            args = {"key": key, "claim": claim}
+            args = {"key": key, "claim": claim, **({"failed": True} if failed else {})}
             with suppress(DssError):  # the lease expires by itself
-                if failed:
-                    with suppress(Invalid, OlderNode):  # older nodes do not know `failed`
-                        await self._requests.call("claim_back", args | {"failed": True}, (404, 412))
-                        return
                 await self._requests.call("claim_back", args, (404, 412))
 
         self._requests.channel.run_in_background(release())

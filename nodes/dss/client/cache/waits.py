@@ -1,7 +1,7 @@
 """Waits for cache keys to get a value, by long polling.
 
 A `wait` request only reports which keys are ready, and the caller then reads them. If the request
-fails, for example because the node runs an older release, the caller polls with backoff instead.
+fails, the caller polls with backoff instead.
 
 The keys of all callers are merged into a bounded number of requests, so that waiting callers cannot
 use up the connection's limit on requests in flight.

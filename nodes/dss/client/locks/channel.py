@@ -5,10 +5,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from dss.base.backoff import Backoff
-from dss.base.errors import Conflict, Invalid
-from dss.client.transport.base import Response
-from dss.client.transport.channel import Channel, FirstAttempt
-from dss.client.transport.retries import ShouldRetry
+from dss.client.transport.channel import Channel
 
 BACKOFF: Final = Backoff(0.1, 0.1)
 """The delay between retries of a whole lock operation, such as an acquire or a release. The delay
@@ -35,18 +32,6 @@ class LockChannel(Channel):
     async def call_until(self, op: str, args: dict[str, Any], deadline_s: float) -> Any:
         """Send a request, and retry it until `deadline_s` on `clock_s()`."""
         return (await self.call(op, args, should_retry=lambda _, __, at_s: at_s <= deadline_s))[1]
-
-    async def call_campaign(
-        self, args: dict[str, Any], should_retry: ShouldRetry, first: FirstAttempt | None
-    ) -> Response:
-        """Send an election's acquire, without `campaign` if an older cluster refuses that field."""
-        try:
-            return await self.call_unchecked("acquire", args, should_retry, (), None, first)
-        except (Invalid, Conflict) as error:
-            if error.code not in (Invalid.code, "feature_level"):
-                raise
-        del args["campaign"]
-        return await self.call_unchecked("acquire", args, should_retry)
 
     @cached_property
     def cancellations(self) -> asyncio.Semaphore:

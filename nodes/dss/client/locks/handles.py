@@ -51,14 +51,6 @@ class LockHandle(AsyncOnly):
         """Release the lock that `acquire` took. Raise LockLost if it had already been lost."""
         await self._acquisitions.release(None)
 
-    async def acquire_as(self, doer: object) -> Held:
-        """Acquire the lock as if the task `doer` entered a `with` block. Kept for compatibility."""
-        return await self._acquisitions.acquire(doer)
-
-    def release_as(self, doer: object) -> Coroutine[Any, Any, None]:
-        """Release the lock that `acquire_as` took for `doer`. Kept for compatibility."""
-        return self._acquisitions.release(doer)
-
     def __call__[**P, T](
         self, function: Callable[P, Awaitable[T]]
     ) -> Callable[P, Coroutine[Any, Any, T]]:

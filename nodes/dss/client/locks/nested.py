@@ -107,8 +107,7 @@ def _find_deadlock(
     def is_kept_out_by(held: int) -> bool:
         if first["mode"] != request.mode:
             return True
-        # Nodes of earlier releases do not report how many permits a waiter wants.
-        wanted = request.args.get("permits", 1) if first in own_waits else first.get("permits", 1)
+        wanted = first.get("permits", 1)
         return request.mode == "semaphore" and held + wanted > request.args["limit"]
 
     if is_kept_out_by(own):

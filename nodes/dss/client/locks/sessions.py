@@ -200,10 +200,7 @@ class Session:
             return not self.lost and retry_at_s <= until_s + extra_s
 
         try:
-            if "campaign" in args:
-                _, body = await channel.call_campaign(args, should_retry, first)
-            else:
-                _, body = await channel.call_unchecked(op, args, should_retry, (), None, first)
+            _, body = await channel.call_unchecked(op, args, should_retry, (), None, first)
         except (*RETRYABLE, Indeterminate, _ShedError):
             raise
         except Exception:  # the command is not retried, even if it could not be sent

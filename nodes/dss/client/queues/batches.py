@@ -19,7 +19,6 @@ from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, error_of
-from dss.client.transport.older_nodes import OlderNode
 from dss.client.transport.operations import QUEUE
 from dss.client.transport.retries import BACKOFF, RETRY_S
 
@@ -64,9 +63,6 @@ async def in_order(
     `batches` holds the request arguments for `items`, in the same order. Each batch is sent in the
     request field named `field`. If the node rejects a batch, the items of later batches fail
     without being sent.
-
-    Raises:
-        OlderNode: the node's DSS version does not support the request. No item took effect.
     """
     results: list[Result] = []
     waiting = deque(batches)
@@ -76,8 +72,6 @@ async def in_order(
         try:
             results += await one_batch(call, op, field, own, batch, more)
         except DssError as error:
-            if isinstance(error, OlderNode) and not results:
-                raise
             if isinstance(error, Invalid) and error_text.is_about_item(error.message, field):
                 if len(batch) > 1:  # the node does not say which item is invalid, so bisect
                     half = len(batch) // 2

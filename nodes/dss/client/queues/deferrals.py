@@ -2,8 +2,7 @@
 
 Nacking such a message could use up its delivery attempts before it reaches a worker that knows its
 task. Instead, this worker releases the message with a backoff delay, which does not count as an
-attempt. Below feature level 5, a release has no delay, so the worker first holds the message.
-From level 6 on, the nodes end the delay for a worker whose heartbeat names the task.
+attempt. The nodes end the delay for a worker whose heartbeat names the task.
 
 Django and Dramatiq both call their default queue `default`, so a worker can also receive the task
 of another framework. It requeues that in the same way, but without a limit.
@@ -112,16 +111,11 @@ async def _is_premature(leases: Leases, message: Message, retries: int) -> bool:
         return any(
             one.get("release_reason") == SNOOZED_REASON or one["age_ms"] < 1_000 * shortest_s
             for one in page["items"]
-            if one["id"] == message.id  # Over HTTP, an older node ignores the filter.
         )
     return False
 
 
 async def postpone(leases: Leases, message: Message, delay_s: float, reason: str) -> None:
-    """Requeue a message after a delay, if possible without using up an attempt."""
-    if message.lost_leases is not None:
-        await leases.settle(
-            leases.queue.release, message, delay_ms=round(1_000 * delay_s), reason=reason
-        )
-    elif not leases.release_later(message, delay_s):
-        await leases.settle(leases.queue.nack, message, delay=BACKOFF.max_s, reason=reason)
+    """Requeue a message after a delay, without using up an attempt."""
+    delay_ms = round(1_000 * delay_s)
+    await leases.settle(leases.queue.release, message, delay_ms=delay_ms, reason=reason)

@@ -46,9 +46,7 @@ from dss.client.errors import Closed
 from dss.client.queues import blocked_loops
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
-from dss.client.queues.requests import OLDER_NODE_S
 from dss.client.transport.discovery import Nodes
-from dss.client.transport.older_nodes import OlderNode
 
 INTERVAL_S: Final = 1.0
 PROGRESS_INTERVAL_S: Final = 0.2
@@ -126,10 +124,8 @@ class Heartbeats:
         """The interruptions that no node has learned of yet."""
         self._sent: tuple[object, Heartbeat] | None = None
         """The last heartbeat that a node has confirmed, and the connection that was in use."""
-        self._sent_s = self._refused_s = -math.inf
+        self._sent_s = -math.inf
         self._is_hurried = False
-        self._sends_new_fields_from_s = 0.0
-        """Until then, heartbeats omit the fields that an older node has refused."""
         self._clock_offset_s = math.inf
         """The nodes' Unix time minus `clock_s`, once a node has responded."""
 
@@ -178,7 +174,7 @@ class Heartbeats:
                 await asyncio.wait([self._request], timeout=END_S)
             finally:
                 self._request.cancel()
-        if (self._request or self._finished) and not self._is_refused():
+        if self._request or self._finished:
             self._request, last = None, Heartbeat(self._worker, "", 0, state="ended")
             last.counts, last.recent = self._take_finished()
             with suppress(DssError, TimeoutError):
@@ -186,12 +182,9 @@ class Heartbeats:
 
     async def is_future_at_nodes(self, unix_s: float) -> bool:
         """Return True if the clock of the queue nodes has certainly not reached a time."""
-        if self._clock_offset_s == math.inf and self._timer.is_running and not self._is_refused():
+        if self._clock_offset_s == math.inf and self._timer.is_running:
             await self._send(self._heartbeat())
         return unix_s > clock_s() + self._clock_offset_s + CLOCK_ERROR_S
-
-    def _is_refused(self) -> bool:
-        return clock_s() < self._refused_s + OLDER_NODE_S
 
     def _interval_s(self) -> float:
         return min(PROGRESS_INTERVAL_S, INTERVAL_S) if self._is_hurried else INTERVAL_S
@@ -200,9 +193,7 @@ class Heartbeats:
         self._ticked_s = clock_s()
         is_busy = self._request is not None and not self._request.done()
         self._is_hurried = self._is_hurried and is_busy
-        if self._is_refused():
-            self._finished.clear()
-        elif not is_busy:
+        if not is_busy:
             heartbeat = self._heartbeat()
             # A request to recall a prefetched message can arrive only in a response.
             is_due = heartbeat.prefetched or self._ticked_s >= self._sent_s + IDLE_INTERVAL_S
@@ -222,11 +213,6 @@ class Heartbeats:
             self._sent, self._interrupted = (link, heartbeat), []
             if any(attempt.uninterruptible for attempt in heartbeat.running):
                 await self._stop_cancelled_without_lease()
-        except OlderNode:
-            if heartbeat.outbox or any(attempt.progress_json for attempt in heartbeat.running):
-                self._sends_new_fields_from_s = clock_s() + OLDER_NODE_S
-            else:
-                self._refused_s = clock_s()
         except (DssError, TimeoutError) as error:
             self._sent = None
             _log.debug("queue %r: a heartbeat has failed: %s", self._queue.name, error)
@@ -310,7 +296,7 @@ class Heartbeats:
         """Report from another thread while the loop is blocked. Return False after the end."""
         if not self._timer.is_running or self._loop.is_closed():
             return False
-        if clock_s() > self._ticked_s + INTERVAL_S + BLOCKED_S and not self._is_refused():
+        if clock_s() > self._ticked_s + INTERVAL_S + BLOCKED_S:
             with suppress(KeyError, RuntimeError):  # The loop has resumed, and changes the state.
                 heartbeat = self._heartbeat(_BLOCKED)
                 heartbeat.state = "blocked"
@@ -320,13 +306,12 @@ class Heartbeats:
     def _heartbeat(self, uninterruptible: str = "") -> Heartbeat:
         sample = self._sample()
         running, now_s = list(sample.running), clock_s()
-        sends_new_fields = now_s >= self._sends_new_fields_from_s
         attempts = [
             RunningAttempt(
                 one.message.id, one.message.deliveries, max(0, int(1_000 * (now_s - one.began_s))),
                 _cut(one.name), _cut(one.task_id), one.pid or os.getpid(),
                 self._refusal(one, uninterruptible), one.cancelling,
-                one.progress_json if sends_new_fields else "",
+                one.progress_json,
             )
             for one in nsmallest(HEARTBEAT_ITEMS_MAX, running, key=lambda one: one.began_s)
         ]  # fmt: skip
@@ -337,7 +322,7 @@ class Heartbeats:
             self._worker, sample.framework, sample.slots, sample.used,
             "stopping" if sample.stopping else "running", attempts, prefetched, [],
             *(([], []) if uninterruptible else self._take_finished()),
-            _hashes(tuple(sample.known)), sample.outbox if sends_new_fields else None,
+            _hashes(tuple(sample.known)), sample.outbox,
         )  # fmt: skip
 
     def _take_finished(self) -> tuple[list[AttemptCount], list[FinishedAttempt]]:

@@ -9,23 +9,19 @@ import logging
 import math
 from _thread import RLock  # unlike that of `threading`, gevent does not replace it
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-import msgspec
-
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import VISIBILITY_MS_MAX
-from dss.base.tasks import PeriodicTimer, TaskSet
+from dss.base.tasks import PeriodicTimer
 from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
-from dss.client.queues.requests import OLDER_NODE_S, Ending, QueueRequests
+from dss.client.queues.requests import Ending, QueueRequests
 from dss.client.queues.task_logs import label_of, log_task
-from dss.client.transport.older_nodes import OlderNode
 
 LEASE_S: Final = 15.0
 """The default length of a message's lease (its visibility timeout), which is how soon a dead
@@ -41,10 +37,6 @@ lease started at the node before the message arrived.
 """
 OUTAGE_S: Final = 1.0
 """The delay between attempts while no queue node is available."""
-POSTPONED_MAX: Final = 5_000
-"""The most messages that `release_later` may keep leased while they wait to be requeued. The limit
-is small enough that five batch requests can extend all their leases.
-"""
 LATE_SHARE: Final = 0.05
 """A timer that is late by this share of a lease shows that a task has frozen the process."""
 CATCH_UP_S: Final = 1.0
@@ -124,9 +116,6 @@ class Leases:
         """Maps each message's receipt to the time until which its lease is certainly valid."""
         self._settling: dict[str, Callable[[Message], Awaitable[Any]]] = {}
         """Maps a message's receipt to its ack, nack or reject that the node has not confirmed."""
-        self._postponed: dict[str, asyncio.TimerHandle] = {}
-        """Maps the receipt of a message passed to `release_later` to the timer that requeues it."""
-        self._releasing = TaskSet()
         # A timer drives the extensions, so that no task is left pending if the event loop closes
         # while leases outlast `end`.
         self._timer = PeriodicTimer(self._on_timer, self._next_extension_s)
@@ -142,7 +131,6 @@ class Leases:
         self._extending: asyncio.Task[Any] | None = None
         self._catching_up: asyncio.Task[None] | None = None
         self._ended = False
-        self._provisional_from_s = 0.0 if provisional else math.inf
 
     def __contains__(self, message: Message) -> bool:
         return message.receipt in self._held
@@ -177,13 +165,11 @@ class Leases:
         rest = [
             one for one in held.values() if not (self.is_settling(one) or one.receipt in running)
         ]
-        await asyncio.gather(
-            self.release(*rest), *[self._settled(*each) for each in late], *self._releasing
-        )
+        await asyncio.gather(self.release(*rest), *[self._settled(*each) for each in late])
 
     async def receive(self, max: int, wait: Duration | None) -> list[Message]:
         """Receive messages and keep them leased. If `wait` is None, retry while nodes are down."""
-        call = partial(self._receive_provisionally, max, wait)
+        call = partial(self._receive, max, wait)
         stalls, freezes = self._stalls, self._freezes
         messages = await (retry_during_outage(self.queue.name, call) if wait is None else call())
         # If the process stalled, the response may have waited for longer than the lease.
@@ -205,18 +191,14 @@ class Leases:
     def _is_timer_late(self) -> bool:
         return self._timer.is_running and clock_s() > self._due_s + LATE_SHARE * self.seconds
 
-    async def _receive_provisionally(self, max: int, wait: Duration | None) -> list[Message]:
-        if clock_s() >= self._provisional_from_s:
-            with suppress(OlderNode):
-                args = {"max": max, "provisional": True}
-                return await self.queue.receive(args, wait, self.seconds)
-            self._provisional_from_s = clock_s() + OLDER_NODE_S
-        return await self.queue.receive({"max": max}, wait, self.seconds)
+    async def _receive(self, max: int, wait: Duration | None) -> list[Message]:
+        args = {"max": max, "provisional": True} if self._reports_starts else {"max": max}
+        return await self.queue.receive(args, wait, self.seconds)
 
     @property
     def in_progress(self) -> int:
-        """The number of leased messages, except those that only wait to be requeued."""
-        return len(self._held) - len(self._postponed)
+        """The number of leased messages."""
+        return len(self._held)
 
     def count_active(self, running: set[str]) -> int:
         """Count the messages without an outcome, and those in `running` whose lease has ended."""
@@ -224,12 +206,8 @@ class Leases:
 
     def unsettled(self, receipts: Iterable[str]) -> list[Message]:
         """Return the messages with these receipts that are leased, and have no outcome yet."""
-        held, settling, postponed = self._held, self._settling, self._postponed
-        return [
-            held[one]
-            for one in receipts
-            if one in held and not (one in settling or one in postponed)
-        ]
+        held, settling = self._held, self._settling
+        return [held[one] for one in receipts if one in held and one not in settling]
 
     async def record_start(
         self, messages: Sequence[Message], *, final_delivery: bool = False, draining: bool = False
@@ -240,11 +218,10 @@ class Leases:
             started=True, final_delivery=final_delivery, draining=draining,
         )  # fmt: skip
         receipts = [one.receipt for one in messages]
-        with suppress(OlderNode):  # At worst, this attempt is not counted.
-            while messages := self.unsettled(receipts):
-                refused = await self._await_extension(extend(messages))
-                if receipts := [one for one in refused if isinstance(refused[one], _OUTAGE)]:
-                    await asyncio.sleep(OUTAGE_S)
+        while messages := self.unsettled(receipts):
+            refused = await self._await_extension(extend(messages))
+            if receipts := [one for one in refused if isinstance(refused[one], _OUTAGE)]:
+                await asyncio.sleep(OUTAGE_S)
 
     async def record_draining(self) -> None:
         """Record that an expiry of the running messages' leases is due to a shutdown."""
@@ -306,8 +283,6 @@ class Leases:
                 self._settling.pop(receipt, None)
                 if self._endings:
                     self._endings.pop(receipt, None)
-                if receipt in self._postponed:
-                    self._postponed.pop(receipt).cancel()
 
     def take_unstarted(self, is_selected: Callable[[Message], bool]) -> list[Message]:
         """Drop and return some of the messages that have not started. They cannot start later."""
@@ -336,24 +311,6 @@ class Leases:
                 "%s of queue %r%s will be redelivered in %g s, because the release has failed: %s",
                 self.queue.name, _and_others(len(refused)), self.seconds, refused[first.receipt],
             )  # fmt: skip
-
-    def release_later(self, message: Message, delay_s: float) -> bool:
-        """Keep the message leased for `delay_s`, or until `end` is called, and then requeue it.
-
-        Returns False and does nothing if too many messages are already waiting to be requeued, or
-        if the nodes run an older DSS version that counts a requeue as a delivery attempt.
-        """
-        if message.token is None or len(self._postponed) >= POSTPONED_MAX:
-            return False
-        if message.receipt in self._held:
-            bare = msgspec.structs.replace(message, body=None, body_bytes=None, headers={})
-            self._held[bare.receipt] = bare
-            loop = asyncio.get_running_loop()
-            self._postponed[bare.receipt] = loop.call_later(delay_s, self._start_release, bare)
-        return True
-
-    def _start_release(self, message: Message) -> None:
-        self._releasing.spawn(self.release(message))
 
     async def settle(
         self, settle: Callable[..., Awaitable[Any]], message: Message, **more: Any

@@ -196,7 +196,6 @@ def _decoded(found: dict[str, Any]) -> dict[str, Any]:
         found["body"], found["body_bytes"] = _json_body(text)
     elif encoded is not None:
         found["body_bytes"] = base64.b64decode(encoded)
-    found.setdefault("tries", found["deliveries"])  # older nodes do not report `tries`
     return found
 
 

@@ -7,23 +7,16 @@ letters.
 
 Running every redelivered message alone would make the worker process one message at a time whenever
 a dependency is down. A message is therefore suspected only if its last attempts were interrupted.
-Below feature level 5, messages do not record that. The evidence is then a recent change in the
-queue's count of expired leases.
 """
 
 import asyncio
 import logging
-import math
-from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from dss.base.errors import DssError
-from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
-from dss.client.queues.requests import QueueRequests
 from dss.client.queues.task_logs import label_of, log_task
 
 ALONE_FROM_ATTEMPT: Final = 3
@@ -35,12 +28,6 @@ ALONE_FROM_LOST_LEASES: Final = 5
 """A message that has lost this many leases before it started may crash workers that only decode it.
 The neighbours of a message that crashes its worker while it runs lose fewer.
 """
-SUSPICION_S: Final = 60.0
-"""How long redelivered messages are suspected of crashing a worker, after this process has noticed
-that a lease in the queue expired.
-"""
-SAMPLE_S: Final = 1.0
-"""How long a sample of the queue's statistics is reused."""
 DRAIN_S: Final = 60.0
 """How long a suspected poison message waits for the running tasks to finish, so that it can run
 alone. The wait is limited because a running task may depend on one that has not started.
@@ -111,66 +98,15 @@ def _is_suspect(message: Message, allowed: int) -> bool:
     return message.tries <= allowed and (message.interruptions >= needed or is_often_lost)
 
 
-class PoisonDetector:
-    """Selects the messages of a queue that may have crashed a worker, and so must run alone."""
+def first_suspect(
+    messages: Sequence[Message], attempts_of: Callable[[Message], int]
+) -> Message | None:
+    """Return the first message that may have crashed a worker and so must run alone, or None.
 
-    def __init__(self, queue: QueueRequests) -> None:
-        self._queue = queue
-        self._expired = 0
-        self._sampled_s = -math.inf
-        self._suspicious_until_s = -math.inf
-        self._postponed: deque[str] = deque(maxlen=BATCH_ITEMS_MAX)
-        """Ids of suspected poison messages that were requeued because another one was chosen to run
-        alone first. They stay suspect until they have run.
-        """
-
-    async def crashed_recently(self, *, fresh: bool = False) -> bool:
-        """Return True if a consumer of the queue may have crashed recently.
-
-        The evidence of a crash is a change in the queue's count of expired message leases.
-
-        Args:
-            fresh: fetch that count again, even if a recent check showed no change.
-        """
-        now_s = clock_s()
-        if now_s >= self._suspicious_until_s and (fresh or now_s >= self._sampled_s + SAMPLE_S):
-            try:
-                expired = (await self._queue.stats())["expired"]
-            except DssError:
-                return True
-            self._sampled_s = now_s
-            if expired != self._expired:
-                self._expired = expired
-                self._suspicious_until_s = now_s + SUSPICION_S
-        return now_s < self._suspicious_until_s
-
-    async def select(
-        self, messages: Sequence[Message], attempts_of: Callable[[Message], int]
-    ) -> Message | None:
-        """Return a message that may have crashed a worker and so must run alone, or None.
-
-        If one is returned, the caller requeues the other messages.
-
-        Args:
-            attempts_of: returns how many delivery attempts a message is allowed.
-        """
-        suspects, last_attempt = [], False
-        for message in messages:
-            if message.lost_leases is not None:
-                if message.deliveries > 1 and _is_suspect(message, attempts_of(message)):
-                    return message
-            # Without a token the nodes are too old for releases: each would count as an attempt.
-            elif message.tries > 1 and message.token is not None:
-                allowed = attempts_of(message)
-                if min(ALONE_FROM_ATTEMPT, allowed) <= message.tries <= allowed:
-                    suspects.append(message)
-                    last_attempt |= message.tries == allowed
-        if suspects and not await self.crashed_recently(fresh=last_attempt):
-            suspects = [one for one in suspects if one.id in self._postponed]
-        if not suspects:
-            return None
-        selected, *others = suspects
-        if selected.id in self._postponed:
-            self._postponed.remove(selected.id)
-        self._postponed.extend([one.id for one in others if one.id not in self._postponed])
-        return selected
+    Args:
+        attempts_of: returns how many delivery attempts a message is allowed.
+    """
+    for message in messages:
+        if message.deliveries > 1 and _is_suspect(message, attempts_of(message)):
+            return message
+    return None

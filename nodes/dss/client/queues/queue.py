@@ -4,7 +4,6 @@ Durations are seconds or timedeltas in this API, and milliseconds on the wire.
 """
 
 from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, Unpack
 
@@ -43,8 +42,6 @@ from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import TaskStatus
 from dss.client.transport.channel import Channel
-from dss.client.transport.older_nodes import OlderNode
-from dss.client.user_code import run_user_code
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
 
@@ -122,18 +119,12 @@ class Queue:
         """Send any number of bodies or `NewMessage`s, and return a result with the id of each."""
         items = listed(messages)
         bare = compact_bodies(items)
-        arguments = arguments_of(items) if bare is None else None
+        arguments = arguments_of(items) if bare is None else []
         await to_io_thread()  # Serializers have run in the caller's thread.
-        if bare is not None:
-            results = None
-            with suppress(OlderNode):
-                results = await in_order(self._requests.call, "send", bare[0], items, [bare[1]])
-            if results and not all(isinstance(result.error, OlderNode) for result in results):
-                return checked(results, check)
-        batches = in_batches(arguments or await run_user_code(arguments_of, items))
-        return checked(
-            await in_order(self._requests.call, "send", "messages", items, batches), check
+        field, batches = (
+            ("messages", in_batches(arguments)) if bare is None else (bare[0], [bare[1]])
         )
+        return checked(await in_order(self._requests.call, "send", field, items, batches), check)
 
     async def withdraw(self, *ids: Message | str, check: bool = True) -> list[Result]:
         """Delete messages by id before they are consumed.

@@ -1,4 +1,4 @@
-"""The requests on one queue that `Queue` and all consumers share, with fallbacks for older nodes.
+"""The requests on one queue that `Queue` and all consumers share.
 
 A method behaves like the method of `Queue` that has its name. It may take further options of the
 HTTP API, and creates no tracing span.
@@ -9,11 +9,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Indeterminate
 from dss.base.heartbeats import SNOOZED_REASON
 from dss.base.limits import REASON_CHARS_MAX, WAIT_MS_MAX
 from dss.client.checks import Duration, check_seconds, check_wait
 from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE
 from dss.client.queues.batches import Result, checked, in_order, one_batch, slices
 from dss.client.queues.messages import (
     Message,
@@ -21,24 +22,15 @@ from dss.client.queues.messages import (
 )
 from dss.client.queues.settings import wire_settings, without_managed
 from dss.client.queues.snooze import Delay, snooze_seconds
-from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler
 from dss.client.transport.channel import Channel
 from dss.client.transport.installation import Installation
-from dss.client.transport.older_nodes import OlderNode
 from dss.client.transport.retries import BACKOFF
 from dss.client.transport.stream import Stream
 
 _WAIT_S_MAX: Final = WAIT_MS_MAX / 1_000
-_HINTS: Final = {
-    "ack": ("unstarted",),
-    "reject": ("unstarted",),
-    "release": ("unstarted", "snoozed", "reason"),
-    "extend": ("draining",),
-}
-"""The optional fields of each settlement that a node of an older release does not get."""
-OLDER_NODE_S: Final = 60.0
-"""How long a consumer does without a newer feature, after an older node has refused it."""
+_FLAGS: Final = ("unstarted", "snoozed", "draining")
+"""The flags of a settlement that are sent only if they are set."""
 
 
 class Ending(NamedTuple):
@@ -57,7 +49,6 @@ class QueueRequests:
     def __init__(self, channel: Channel, name: str) -> None:
         self.name = name
         self.channel = channel
-        self._states_outcomes_from_s = 0.0
 
     async def call(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -109,16 +100,10 @@ class QueueRequests:
         check: bool = True,
         ending: Ending | None = None,
     ) -> list[Result]:
-        if ending is not None and clock_s() >= self._states_outcomes_from_s:
-            fields: dict[str, Any] = {"outcome": ending.outcome}
-            if ending.reason:
-                fields["reason"] = _sendable(ending.reason)
-            if ending.report:
-                fields["report"] = dict(ending.report)
-            with suppress(OlderNode):
-                return await self.settle("ack", messages, check, unstarted=unstarted, **fields)
-            self._states_outcomes_from_s = clock_s() + OLDER_NODE_S
-        return await self.settle("ack", messages, check, unstarted=unstarted)
+        fields: dict[str, Any] = {}
+        if ending is not None:
+            fields = {"outcome": ending.outcome, **_failure(ending.reason, dict(ending.report))}
+        return await self.settle("ack", messages, check, unstarted=unstarted, **fields)
 
     async def nack(
         self,
@@ -129,13 +114,7 @@ class QueueRequests:
         check: bool = True,
     ) -> list[Result]:
         more: dict[str, Any] = {"delay_ms": check_seconds("delay", delay)} if delay else {}
-        if reason:
-            more["reason"] = _sendable(reason)
-        try:
-            return await self._fail("nack", messages, check, report, **more)
-        except OlderNode:  # older nodes do not store a reason
-            more.pop("reason", None)
-            return await self.settle("nack", messages, check, **more)
+        return await self.settle("nack", messages, check, **more, **_failure(reason, report))
 
     async def reject(
         self,
@@ -145,42 +124,21 @@ class QueueRequests:
         unstarted: bool = False,
         check: bool = True,
     ) -> list[Result]:
-        more = {"reason": _sendable(reason)} if reason else {}
-        return await self._fail("reject", messages, check, report, unstarted=unstarted, **more)
-
-    async def _fail(
-        self,
-        op: str,
-        messages: Sequence[Message | str],
-        check: bool,
-        report: Mapping[str, Any] | None,
-        **more: Any,
-    ) -> list[Result]:
-        """Nack or reject messages with a report, or without it on an older node."""
-        if report:
-            with suppress(OlderNode):
-                return await self.settle(op, messages, check, report=dict(report), **more)
-        return await self.settle(op, messages, check, **more)
+        failure = _failure(reason, report)
+        return await self.settle("reject", messages, check, unstarted=unstarted, **failure)
 
     async def release(
-        self, *messages: Message | str, check: bool = True, **options: Any
+        self, *messages: Message | str, reason: str = "", check: bool = True, **options: Any
     ) -> list[Result]:
-        with suppress(OlderNode):
-            return await self.settle("release", messages, check, **options)
-        if options.keys() - _HINTS["release"]:
-            return await self.release(*messages, check=check)
-        return await self.settle("nack", messages, check)
+        return await self.settle("release", messages, check, **options, **_failure(reason))
 
     async def snooze(
         self, *messages: Message | str, delay: Delay, reason: str = "", check: bool = True
     ) -> list[Result]:
-        delay = snooze_seconds(delay)
-        options = {"delay_ms": check_seconds("delay", delay), "reason": reason or SNOOZED_REASON}
-        with suppress(OlderNode):
-            results = await self.settle("release", messages, False, snoozed=True, **options)
-            if not (results and all(_is_unsupported(result.error) for result in results)):
-                return checked(results, check)
-        return await self.nack(*messages, delay=delay, reason=reason, check=check)
+        delay_ms = check_seconds("delay", snooze_seconds(delay))
+        return await self.release(
+            *messages, snoozed=True, delay_ms=delay_ms, reason=reason or SNOOZED_REASON, check=check
+        )
 
     async def extend(
         self, *messages: Message | str, visibility: Duration, check: bool = True
@@ -195,12 +153,9 @@ class QueueRequests:
             message.receipt if isinstance(message, Message) else id_or_receipt(message)
             for message in messages
         ]
-        hints = {name: value for name in _HINTS.get(op, ()) if (value := more.pop(name, None))}
-        if hints:
-            if "reason" in hints:
-                hints["reason"] = _sendable(hints["reason"])
-            with suppress(OlderNode):
-                return await self.each(op, "receipts", receipts, messages, check, **more, **hints)
+        for name in _FLAGS:
+            if name in more and not more[name]:
+                del more[name]
         return await self.each(op, "receipts", receipts, messages, check, **more)
 
     async def each(
@@ -220,11 +175,20 @@ class QueueRequests:
 
     async def create(self, **settings: Any) -> None:
         fields = wire_settings(settings)
+        stored = await self.call("queue.change", {"settings": fields})
+        without_managed(self.name, stored, fields)
+
+    async def check_outcomes(self) -> None:
+        """Raise Conflict if the nodes are too old for acks that state an outcome.
+
+        On such nodes, a worker would run each task until it has used up its attempts. They also
+        lack task statuses, so a lookup reveals them.
+        """
         try:
-            stored = await self.call("queue.change", {"settings": fields})
-            without_managed(self.name, stored, fields)
-        except OlderNode:
-            await older_nodes.change(self.call, fields)
+            await self.call("task.status", {"id": "0-0", "by": "message"})
+        except DssError as error:
+            if error.code == "feature_level" or isinstance(error, (Indeterminate, *RETRYABLE)):
+                raise
 
     async def settings(self) -> dict[str, Any]:
         return dict(await self.call("queue.get", {}))
@@ -237,12 +201,8 @@ class QueueRequests:
         await self.call("pause", given(duration_ms=duration_ms, key=key))
 
 
-def _is_unsupported(error: DssError | None) -> bool:
-    return error is not None and error.code == "feature_level"
-
-
 def given(**args: Any) -> dict[str, Any]:
-    """Return the arguments that are not None. An older node refuses an unknown field."""
+    """Return the arguments that are not None."""
     return {name: value for name, value in args.items() if value is not None}
 
 
@@ -255,6 +215,12 @@ def id_or_receipt(value: object) -> str:
     return value
 
 
-def _sendable(reason: object) -> str:
-    """Truncate a failure reason and make it valid UTF-8, so that it cannot make a request fail."""
-    return str(reason).encode(errors="backslashreplace").decode()[:REASON_CHARS_MAX]
+def _failure(reason: object, report: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the fields of a settlement that describe a failure."""
+    fields: dict[str, Any] = {}
+    if reason:
+        # A reason that is too long, or is not valid UTF-8, would make the request fail.
+        fields["reason"] = str(reason).encode(errors="backslashreplace").decode()[:REASON_CHARS_MAX]
+    if report:
+        fields["report"] = dict(report)
+    return fields

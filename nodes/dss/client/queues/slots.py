@@ -32,7 +32,7 @@ SLOT_WAIT_S: Final = 0.25
 """How long a received message waits for a free slot before it is released."""
 FULL_LINGER_S: Final = 0.05
 """How long a worker is full before its long polls are cancelled, so that short tasks cancel none.
-A queue with a rate does not linger, because below feature level 6 a release loses a token.
+A queue with a rate does not linger, so that its tokens go to the workers that can use them.
 """
 PROBE_INTERVAL_S: Final = 0.05
 """The delay before an empty queue requests another turn. Without it, each short task would cost a

@@ -36,7 +36,7 @@ from dss.client.queues.deferrals import Framework, defer_foreign
 from dss.client.queues.heartbeat import Heartbeats
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
-from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, PoisonDetector
+from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, first_suspect
 from dss.client.queues.settings import limits_of
 from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze
@@ -83,7 +83,6 @@ class Subscription:
     ) -> None:
         self.leases = leases
         self.queue = leases.queue
-        self.detector = PoisonDetector(leases.queue)
         self.heartbeats = Heartbeats(leases, slots.worker_id if slots else "")
         self.requests: set[Request] = set()
         self.limits: dict[str, Any] = {}
@@ -94,6 +93,8 @@ class Subscription:
         self.loop = asyncio.get_running_loop()
         self.slots = slots
         self._isolation = None if slots is None else slots.isolation
+        self._must_check_nodes = slots is not None
+        """True until a task worker knows that the nodes accept the outcomes in its acks."""
         self._may_expire = False
         self._attempts_of = attempts_of or (lambda _: self._max_deliveries)
         self._uses_settings = attempts_of is None
@@ -129,6 +130,10 @@ class Subscription:
             raise
 
     async def _receive(self, count: int, wait: Duration | None) -> list[Message]:
+        if self._must_check_nodes:
+            check = self.queue.check_outcomes
+            await (retry_during_outage(self.queue.name, check) if wait is None else check())
+            self._must_check_nodes = False
         await self.refresh_settings(wait)
         if self._acks.messages:
             await asyncio.sleep(0)  # The node expects the acks before the receive.
@@ -217,7 +222,7 @@ class Subscription:
             elif self._isolation is None:
                 kept = self._up_to_suspect(messages, tries)
             else:
-                kept = await self._isolate_suspect(messages, self._isolation)
+                kept = self._isolate_suspect(messages, self._isolation)
             if len(kept) < len(messages):
                 others = [one for one in messages[len(kept) :] if one is not self._suspect]
                 await asyncio.shield(self.release(*others))
@@ -233,17 +238,14 @@ class Subscription:
         """
         alone_from = min(ALONE_FROM_ATTEMPT, self._max_deliveries)
         self._expects_suspect = tries >= alone_from > 0
-        # Without a token the nodes are too old for releases: each would count as an attempt.
-        if not self._expects_suspect or messages[0].token is None:
+        if not self._expects_suspect:
             return messages
         first = next(at for at, one in enumerate(messages) if one.tries >= alone_from)
         return messages[: max(1, first)]
 
-    async def _isolate_suspect(
-        self, messages: list[Message], isolation: Isolation
-    ) -> list[Message]:
+    def _isolate_suspect(self, messages: list[Message], isolation: Isolation) -> list[Message]:
         """Return all `messages`, or none if one of them or an earlier message must run alone."""
-        suspect = await self.detector.select(messages, self._attempts_of)
+        suspect = first_suspect(messages, self._attempts_of)
         self._expects_suspect = suspect is not None
         if isolation.is_active:
             return []

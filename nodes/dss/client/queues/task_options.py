@@ -152,9 +152,6 @@ def _refusal_reason(error: DssError) -> str | None:
     """Return why a queue has refused a unique id, or None if the error has another cause."""
     if isinstance(error, Invalid) and error.extra.get("field") == "unique_id":
         return "has several partitions"
-    # A leader of an older release reports the forwarded command as invalid.
-    if error.code == "feature_level" or error.status == Invalid.status:
-        return "is below feature level 5"
     return "limits the size of a message" if isinstance(error, TooLarge) else None
 
 

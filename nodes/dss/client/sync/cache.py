@@ -75,9 +75,6 @@ class Cache(Wrapper[caches.Cache]):
             self._inner.set(key, value, ttl=ttl, if_version=if_version, claim=claim, tags=tags)
         )
 
-    put = set
-    """An alias of `set`."""
-
     def add(
         self, key: str, value: Any, *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> bool:
@@ -256,9 +253,6 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run_direct(
             self._inner.set_many(dict(values), ttl=ttl, tags=checked_tags(tags))
         )
-
-    put_many = set_many
-    """An alias of `set_many`."""
 
     def delete_many(self, keys: Iterable[str]) -> int:
         """Delete keys and return how many had a value."""

@@ -9,7 +9,6 @@ The rules that all services share:
 * `operations.py`: the table of operations, with their HTTP routes and their idempotence.
 * `retries.py`: whether a failed request is retried, and when.
 * `throttle.py`: the congestion window for nodes that shed load.
-* `older_nodes.py`: handles requests that a node of an older release does not support.
 
 The rules of each service:
 

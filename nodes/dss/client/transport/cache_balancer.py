@@ -73,7 +73,7 @@ class CacheBalancer:
             if self._slow_polls < SLOW_POLLS:
                 is_slow = round_trip_s > SLOW_S or status == Overloaded.status
                 self._slow_polls = self._slow_polls + 1 if is_slow else 0
-            if status in (403, 422):  # The token lacks the scope, or the node's release is older.
+            if status == 403:  # The token lacks the scope.
                 self._poll_at_s = math.inf
             elif status == 200 and (best := self._choose(old, view["node_id"], view["serving"])):
                 await self._move(old, best, view["serving"][best], round_trip_s + DRAIN_S)

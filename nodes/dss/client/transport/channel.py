@@ -19,14 +19,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
-from dss.base.errors import DssError, Indeterminate, Unavailable
+from dss.base import error_text
+from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
 from dss.base.overload import MEMORY_REASON
 from dss.base.redaction import scrub
 from dss.base.tasks import TaskSet
 from dss.client.affinity import Affinity, in_direct_call, to_io_thread
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, error_of
-from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler, Response, Transport, is_shed
 from dss.client.transport.http import HttpTransport
 from dss.client.transport.operations import OPERATIONS
@@ -139,7 +139,7 @@ class Channel:
             NoQuorum, Unavailable, Overloaded: the request had no effect.
             Indeterminate: the request may have been executed.
             CallTimeoutError: `timeout_s` has passed.
-            OlderNode: the node does not support the request.
+            Conflict: with the code `feature_level`, the node is too old for the request.
             DssError: any other error that the node returned.
         """
         if self._affinity.is_direct_call() or timeout_s < math.inf:
@@ -287,7 +287,7 @@ class Channel:
                 except DssError as error:
                     if retries is not None:
                         retries.check_refusal()
-                    older_nodes.raise_if_unsupported(error, op, policy.role)
+                    _add_upgrade_advice(error)
                     raise
                 await asyncio.sleep(delay_s)
                 transport = await policy.retry_transport(
@@ -352,3 +352,16 @@ class Channel:
         self._bulk_throttle.close()
         await self.stream.close()
         await self.policy.close()
+
+
+def _add_upgrade_advice(error: DssError) -> None:
+    """Add the remedy to the error of a node that is older than this client.
+
+    Raises:
+        Conflict: the node lacks the operation. Its own error could pass for a missing key or queue.
+    """
+    message = error_text.with_upgrade_advice(error.code, error.message)
+    if error_text.is_unknown_request(error.code, error.message):
+        raise Conflict("feature_level", message) from None
+    error.message = message
+    error.args = (message,)

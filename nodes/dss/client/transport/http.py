@@ -200,7 +200,7 @@ class HttpTransport:
                     ) from error
                 reasons[url] = describe_error(error)
                 continue
-            if reply.status < 300 or _is_negative_result(reply, method, path):
+            if reply.status < 300 or _is_negative_result(reply):
                 self._nodes.prefer(role, url)
                 return reply
             if reply.status == Overloaded.status and "reason" in (_document(reply) or ()):
@@ -280,7 +280,7 @@ class HttpTransport:
         raise aiohttp.ClientError(reason)
 
 
-def _is_negative_result(reply: Reply, method: str, path: str) -> bool:
+def _is_negative_result(reply: Reply) -> bool:
     """Return True if a node reports a missing key or queue, or a failed precondition.
 
     Callers may treat these as normal results, such as a cache miss. This function returns False for
@@ -289,9 +289,7 @@ def _is_negative_result(reply: Reply, method: str, path: str) -> bool:
     document = _document(reply) if reply.status in (404, 412) else None
     if document is None or document["code"] == "unknown_route":
         return False
-    # The first release has no route for keys such as URLs, and so it cannot have their values.
-    is_read_by_query = method == "GET" and path.startswith("/v1/cache:value?")
-    return is_read_by_query or not error_text.is_unknown_route(str(document["detail"]))
+    return not error_text.is_unknown_route(str(document["detail"]))
 
 
 def _document(reply: Reply) -> dict[str, Any] | None:

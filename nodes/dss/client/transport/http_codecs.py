@@ -79,7 +79,7 @@ def _query(args: dict[str, Any]) -> Parts:
 
 def _value(args: dict[str, Any]) -> Parts:
     """Encode a single-key cache request, with the value, if any, as the HTTP body."""
-    if "request_id" in args:  # an older node would ignore it in a query, and execute a retry again
+    if "request_id" in args:  # The node would ignore it in a query, and execute a retry again.
         raise Conflict("feature_level", "a PUT request cannot have a request_id")
     headers = {"Content-Type": args["content_type"]} if "content_type" in args else {}
     for name, header in (("if_match", "If-Match"), ("if_none_match", "If-None-Match")):
@@ -105,7 +105,7 @@ def _item(args: dict[str, Any]) -> dict[str, Any]:
     else:
         body["value"] = value.decode()
     if kind in (BYTES_TYPE, TEXT_TYPE):
-        del body["content_type"]  # nodes of older releases do not know it
+        del body["content_type"]
     return body
 
 

@@ -14,16 +14,13 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.compact_encoding import sent_ids
-from dss.base.errors import DssError, Invalid
+from dss.base.errors import DssError
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, COMPACT_BATCH_ITEMS_MIN
-from dss.client.clock import clock_s
 from dss.client.transport.base import LateResponseHandler, Response, is_shed
 from dss.client.transport.stream import Stream
 
 BYTES_MAX: Final = BODY_BYTES_MAX // 2
 """The limit on a batch's size. It leaves space in the request for the framing."""
-DISABLED_S: Final = 10.0
-"""How long batching stays off after a node of an older release has refused a batch's format."""
 _PLURAL: Final = {"body_json": "bodies_json", "body_bytes": "bodies_bytes"}
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -43,7 +40,6 @@ class SendBatcher:
         """The sends of the current batch. They have the same queue."""
         self._queue = ""
         self._bytes = 0.0
-        self._disabled_until_s = 0.0
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -78,7 +74,7 @@ class SendBatcher:
             return
         sends = [send for send in self._sends if not send[1].done()]
         self._sends, self._bytes = [], 0
-        if len(sends) < COMPACT_BATCH_ITEMS_MIN or clock_s() < self._disabled_until_s:
+        if len(sends) < COMPACT_BATCH_ITEMS_MIN:
             self._send_singly(sends)
             return
         batch = {"queue": self._queue, **_batch_fields([args for args, _ in sends])}
@@ -99,8 +95,6 @@ class SendBatcher:
             _fail(sends, error)
             return
         status, body = batch.result()
-        if status == Invalid.status and body.get("field") in _PLURAL.values():
-            self._disabled_until_s = clock_s() + DISABLED_S
         refused = []
         for send, response in zip(sends, _split_response(status, body, len(sends)), strict=True):
             if send[1].done():

@@ -167,12 +167,7 @@ async def send_batch(
 async def _send_messages(
     queue: Queue, calls: Sequence[PreparedCall], messages: Sequence[dict[str, Any]]
 ) -> list[Result]:
-    try:
-        return await in_order(
-            requests_of(queue).call, "send", "messages", calls, in_batches(messages)
-        )
-    except DssError as error:  # an older node has refused an option
-        return [Result(call, error) for call in calls]
+    return await in_order(requests_of(queue).call, "send", "messages", calls, in_batches(messages))
 
 
 def _partial_failure(count: int, ids: dict[int, str], errors: dict[int, DssError]) -> DssError:

@@ -63,7 +63,7 @@ async def dead_letter_outcome(queue: str, message_id: str, client: Client) -> Ou
                 )
                 letters = moved["items"]
         for letter in letters:
-            if letter["id"] == message_id:  # Over HTTP, an older node ignores the filter.
+            if letter["id"] == message_id:
                 reason = letter.get("reason") or f"it is a dead letter ({letter.get('cause')})"
                 return Outcome(time.time() - (letter.get("dead_ms") or 0) / 1_000, error=reason)
     return None

@@ -366,8 +366,7 @@ class QueueRunner:
         Its lease would expire, and that uses an attempt. The delay takes the place of the lease: it
         gives this process as much time to exit before the task starts elsewhere.
         """
-        has_delays = message.lost_leases is not None  # They need feature level 5.
-        if message.receipt not in self._running or not has_delays:
+        if message.receipt not in self._running:
             return
         self._leases.drop(message)
         delay_ms = round(1_000 * self._leases.seconds)

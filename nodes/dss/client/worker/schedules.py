@@ -85,13 +85,13 @@ class _Marker(msgspec.Struct, frozen=True):
     queue: str = ""
     name: str = ""
     task: str = ""
-    """Older workers write neither these names nor the times below."""
+    """A marker from release 0.1.0 or 0.2.0 can lack these names and the times below."""
     sent_s: float | None = None
     """The time of the last run that was sent instead of skipped."""
     next_s: float | None = None
     """The time of the run after `run_s`."""
     message_id: str | None = None
-    """The message of the run at `sent_s`. Release 0.3.0 drops this field and the next one."""
+    """The message of the run at `sent_s`."""
     request: str | None = None
     """The body of the HTTP request that sends an extra run. As text, its numbers stay exact."""
 

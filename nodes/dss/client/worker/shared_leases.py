@@ -29,7 +29,7 @@ from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.queues.heartbeat import Heartbeats
-from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases, retry_during_outage
+from dss.client.queues.leases import ROUNDS, Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import requests_of
 from dss.client.queues.requests import Ending, QueueRequests
@@ -39,6 +39,8 @@ from dss.client.worker.reports import Reporter
 from dss.client.worker.results import store_error
 from dss.client.worker.tasks import RetryPolicy, timeout_reason
 
+SPARE_RECEIPTS: Final = 5_000
+"""How many messages of one queue can be leased without running, such as those being requeued."""
 RECEIPT_BYTES: Final = 80
 """The size of a `Receipt` in shared memory. Its text is three decimal numbers of at most 20 digits,
 with two separators.
@@ -133,8 +135,7 @@ class ChildTables:
     """What one child process publishes: its `Receipt`s, its `TimeLimit`s and its health."""
 
     def __init__(self, concurrency: int, queues: int) -> None:
-        # Each queue can hold postponed messages, and one message that waits for a free slot.
-        held = concurrency + queues * (POSTPONED_MAX + 1)
+        held = concurrency + queues * SPARE_RECEIPTS
         self.receipts = SharedTable(Receipt, held, RECEIPT_BYTES)
         self.time_limits = SharedTable(TimeLimit, concurrency, TIME_LIMIT_BYTES)
         self.health = ProcessHealth()

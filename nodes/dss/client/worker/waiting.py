@@ -29,10 +29,6 @@ LOOKUP_BACKOFF: Final = Backoff(0.5, 5.0, factor=1.5, jitter=True)
 """The intervals at which a waiter checks that its task is still in the queue."""
 SETTLING_BACKOFF: Final = Backoff(0.02, 5.0, factor=1.5)
 """The intervals after a failure was stored. Its worker usually rejects the message at once."""
-LATE_OUTCOME_S: Final = 2.0
-"""Below feature level 7, a cancellation deletes or acknowledges a message, and stores its outcome
-within this time.
-"""
 MOVES_MAX: Final = 8
 """Through how many queues one lookup follows a redriven task."""
 
@@ -73,7 +69,7 @@ async def wait_for_end(client: Client, queue: str, message_id: str, wait_s: floa
     """The version of a stored failure that was not the task's end."""
     while True:
         seen, version = await _wait_for_change(client, queue, message_id, deadline_s, outdated)
-        if seen.outcome is not None or _is_certainly_gone(seen) or clock_s() >= deadline_s:
+        if seen.outcome is not None or seen.is_gone or clock_s() >= deadline_s:
             return seen
         outdated = version if seen.queue == queue else ""
         queue = seen.queue
@@ -118,18 +114,8 @@ async def _poll_queue(client: Client, queue: str, message_id: str, backoff: Back
         await asyncio.sleep(backoff.delay_s(next(lookups)))
         with suppress(Indeterminate, *RETRYABLE):
             seen = await current_end(client, queue, message_id, None)
-            if seen.outcome is not None or seen.queue != queue or _is_certainly_gone(seen):
+            if seen.outcome is not None or seen.queue != queue or seen.is_gone:
                 return seen
-
-
-def _is_certainly_gone(seen: Sighting) -> bool:
-    status = seen.status
-    if status is None or not seen.is_gone:
-        return False
-    if status.state not in ("deleted", "acknowledged") or status.ended_at is None:
-        return True
-    # The nodes' clock can be ahead of this one.
-    return abs(time.time() - status.ended_at.timestamp()) >= LATE_OUTCOME_S
 
 
 async def current_end(
@@ -174,7 +160,7 @@ async def _final_outcome(
 
 
 async def _end_without_status(client: Client, queue: str, message_id: str) -> Outcome | None:
-    """Return the outcome of a task that is a dead letter, which older nodes can also tell."""
+    """Return the outcome of a task that is a dead letter, without reading its status."""
     failure = await dead_letter_outcome(queue, message_id, client)
     return failure and (await _stored_outcome(client, queue, message_id) or failure)
 
@@ -185,7 +171,7 @@ async def _stored_outcome(client: Client, queue: str, message_id: str) -> Outcom
 
 
 async def _status_if_available(client: Client, queue: str, message_id: str) -> TaskStatus | None:
-    """Return None if the queue nodes are unavailable or too old. Results must work without them."""
+    """Return None if the queue nodes are unavailable. Results must work without them."""
     with suppress(DssError, TimeoutError):
         async with asyncio.timeout(LOOKUP_S):
             return await task_lookups.status(

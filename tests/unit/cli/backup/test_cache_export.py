@@ -68,23 +68,6 @@ def test_request_fails__only_an_outage_is_retried_and_only_for_the_wait(error, a
     assert request.call_count == 1 + attempts
 
 
-@pytest.mark.parametrize(("status", "ttl", "ttl_ms"), [(404, {}, 0), (405, {"DSS-TTL-Ms": "7"}, 7)])
-def test_older_node__supplies_control_state_but_no_other_keys(status, ttl, ttl_ms):
-    value = Response(200, {"Content-Type": "a/b"} | ttl, b"v", "")
-    responses = page("app/a", CHUNK, REVOKED), problem(status), problem(404, "not_found"), value
-    found = fetch(*responses)[0].values()
-    saved = next(found)
-    assert saved == SavedValue(REVOKED, b"v", "a/b", ttl_ms, int(saved.saved_unix_ms))
-    assert saved.saved_unix_ms == pytest.approx(time.time() * 1_000, abs=60_000)
-    with pytest.raises(Unavailable, match="needs newer cache nodes"):
-        next(found)
-
-
-def test_older_node_refuses_a_read__the_key_does_not_count_as_missing():
-    with pytest.raises(Unavailable, match="403"):
-        list(fetch(page(REVOKED), problem(404), problem(403))[0].values())
-
-
 def test_kinds__match_the_keys_that_the_integrations_build():
     task_id, chunk = str(uuid4()), f"/{uuid4().hex}/0"
     results = [worker_result_key("team/" + "q" * 600, "0-1"), records.PREFIX + task_id]
@@ -99,13 +82,6 @@ def test_kinds__match_the_keys_that_the_integrations_build():
     assert kind_of(f"django:a:a:1:{cache.KEY_PREFIX}x") == "sessions"
     others = [f"django:::1:{cached_db.KEY_PREFIX}x", "django:::1:a/task/1", "task/1", "a/subtask/1"]
     assert set(map(kind_of, others)) == {"cache"}
-
-
-def test_older_node__supplies_results_and_the_backup_is_complete():
-    result = Response(200, {"Content-Type": "application/json"}, b"1", "")
-    fetcher, _ = fetch(page("dss/results/q/1", "shop/task/7"), problem(404), result, result)
-    assert [saved.key for saved in fetcher.values()] == ["dss/results/q/1"]
-    assert fetcher.omitted == {"results": 1}
 
 
 def test_keys_that_cannot_be_results__are_never_read():

@@ -12,7 +12,7 @@ import pytest
 from dss.cli.main import main
 from helpers.fakes.http_node import Node, dss
 
-WRITES = [("cache", "incr", "k"), ("cache", "put", "k", "v"), ("queue", "send", "q", "a", "b")]
+WRITES = [("cache", "incr", "k"), ("cache", "set", "k", "v"), ("queue", "send", "q", "a", "b")]
 
 
 @pytest.mark.parametrize("words", WRITES, ids=lambda words: words[1])

@@ -40,7 +40,7 @@ def test_version() -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        ("cache", "put", b"k", b"caf\xe9"),
+        ("cache", "set", b"k", b"caf\xe9"),
         ("cache", "get", b"caf\xe9"),
         ("lock", "show", b"caf\xe9"),
         ("lock", "run", b"caf\xe9", "--", "true"),

@@ -297,16 +297,3 @@ def test_interrupt__waits_for_the_heartbeat_that_reports_the_task(serve, monkeyp
     listings = ((200, {"items": items, "missing_nodes": []}) for items in ([], [attempt]))
     routes = {"GET /v1/queues:running.*": replies(*listings), "POST .*/interrupt": (200, {})}
     assert run_on(serve(routes), "queue", "interrupt", "jobs", "t") == 0
-
-
-def test_older_node__queue_cancel_names_interrupt_for_an_acknowledged_running_task(serve, capsys):
-    running = {"items": [{"id": "0-1", "task_id": "t"}], "missing_nodes": []}
-    node = serve(
-        {
-            "GET /v1/queues/jobs/messages.*": (200, {"items": []}),
-            "GET /v1/queues:running.*": (200, running),
-            STATUS: NO_ROUTE,
-        }
-    )
-    assert run_on(node, "queue", "cancel", "jobs", "t") == 1
-    assert "is running. To stop it: dss queue interrupt jobs t" in capsys.readouterr().err

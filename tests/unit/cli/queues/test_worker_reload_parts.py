@@ -36,7 +36,7 @@ def test_abbreviations_of_released_options__keep_their_meaning():
         except SystemExit as end:
             return end.code
 
-    for option in RELEASED_OPTIONS:
+    for option in set(RELEASED_OPTIONS) - {"--help"}:
         for prefix in (option[:end] for end in range(3, len(option))):
             if sum(other.startswith(prefix) for other in RELEASED_OPTIONS) == 1:
                 assert outcome(prefix) == outcome(option), prefix

@@ -65,7 +65,7 @@ def test_connection_breaks__only_idempotent_requests_are_retried() -> None:
         cache = Cache(channel)
         node.responses = [(), (), (), (), None, *[FOUND] * 4]
         put, *others = await asyncio.gather(
-            cache.put("a", 1), *map(cache.get, "bcd"), cache.delete("e"), return_exceptions=True
+            cache.set("a", 1), *map(cache.get, "bcd"), cache.delete("e"), return_exceptions=True
         )
         assert isinstance(put, Indeterminate)
         assert others == [1, 1, 1, True]
@@ -78,7 +78,7 @@ def test_write_with_unknown_outcome__does_not_open_the_circuit() -> None:
         cache = Cache(channel)
         node.responses = [None, UNAVAILABLE, UNAVAILABLE, FOUND]
         with pytest.raises(Indeterminate):
-            await cache.put("a", 1)
+            await cache.set("a", 1)
         assert await cache.get("a") == 1
 
     run_with_fake_node(scenario, "cache")
@@ -108,7 +108,7 @@ def test_on_error_miss__applies_only_to_reads() -> None:
         with pytest.raises(Unavailable):
             await cache.delete("a")  # the old value may still be there
         with pytest.raises(Unavailable):
-            await cache.put("a", 1)
+            await cache.set("a", 1)
 
     run_with_fake_node(scenario, "cache")
 
@@ -120,7 +120,7 @@ def test_node_does_not_respond__calls_time_out_and_a_write_is_indeterminate() ->
         with pytest.raises(Unavailable, match=r"no response within 0.1 s \(cache_wait\)"):
             await cache.get("a")
         with pytest.raises(Indeterminate, match="the write may have been applied"):
-            await cache.put("a", 1)
+            await cache.set("a", 1)
         assert await Cache(channel, CacheLimits.of(0.1, "miss")).get("a", 5) == 5
         assert await Cache(channel, CacheLimits.of(30, "raise")).get("a") == 1
 
@@ -146,8 +146,8 @@ def test_invalid_limits__are_refused(wait: Any, on_error: str) -> None:
 def test_ttl_of_zero__deletes_the_key() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [(204, None), (200, {"version": 3})]
-        assert await Cache(channel).put("a", 1, ttl=0) == ""
-        assert await Cache(channel).put("a", 1, ttl=0.1) == '"3"'
+        assert await Cache(channel).set("a", 1, ttl=0) == ""
+        assert await Cache(channel).set("a", 1, ttl=0.1) == '"3"'
         assert [op for op, _ in node.requests] == ["delete", "set"]
         assert node.requests[1][1]["ttl_ms"] == 100
 
@@ -158,7 +158,7 @@ def test_ttl_of_zero__deletes_the_key() -> None:
 def test_invalid_ttl__error_states_the_range_in_seconds(ttl: Any) -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         with pytest.raises(Invalid, match=r"^ttl is .*seconds"):
-            await Cache(channel).put("a", 1, ttl=ttl)
+            await Cache(channel).set("a", 1, ttl=ttl)
         assert not node.requests
 
     run_with_fake_node(scenario, "cache")

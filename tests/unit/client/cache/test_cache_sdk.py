@@ -41,7 +41,7 @@ async def listed(keys: AsyncIterator[str]) -> list[str]:
 def test_key__can_be_any_text(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         for number, key in enumerate(KEYS):
-            await one.cache.put(key, {"n": number}, ttl=60)
+            await one.cache.set(key, {"n": number}, ttl=60)
         assert [await two.cache.get(key) for key in KEYS] == [{"n": n} for n in range(len(KEYS))]
         assert all([await one.cache.delete(key) for key in KEYS])
         assert [await two.cache.get(key) for key in KEYS] == [None] * len(KEYS)
@@ -53,12 +53,12 @@ def test_key__can_be_any_text(tmp_path: Path, over_http: bool) -> None:
 def test_value__is_decoded_to_the_requested_type(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         price = Price(7, datetime(2026, 1, 2, tzinfo=UTC))
-        await one.cache.put("price", price)
+        await one.cache.set("price", price)
         assert await two.cache.get("price") == {"eur": 7, "since": "2026-01-02T00:00:00Z"}
         assert await two.cache.get("price", type=Price) == price
         assert await two.cache.get("price", "none", type=list[int]) == "none"
         for value in (b"\xff\0", "text", 5, None, [1, "a"]):
-            await one.cache.put("k", value)
+            await one.cache.set("k", value)
             assert await two.cache.get("k", "none") == value
         await one.cache.incr("n", 5)
         assert await two.cache.get("n", type=int) == 5
@@ -69,26 +69,26 @@ def test_value__is_decoded_to_the_requested_type(tmp_path: Path, over_http: bool
 @stream_and_http
 def test_put_with_if_version__is_a_compare_and_swap(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
-        version = await one.cache.put("cart", ["tea"], ttl=60)
+        version = await one.cache.set("cart", ["tea"], ttl=60)
         entry = await two.cache.entry("cart")
         assert entry is not None
         assert (entry.value, entry.version) == (["tea"], version)
         assert entry.ttl is not None
         assert 0 < entry.ttl <= 60
-        newer = await two.cache.put("cart", ["milk"], if_version=entry.version)
+        newer = await two.cache.set("cart", ["milk"], if_version=entry.version)
         with pytest.raises(Conflict, match="its version is") as refused:
-            await one.cache.put("cart", ["bread"], if_version=entry.version)
+            await one.cache.set("cart", ["bread"], if_version=entry.version)
         assert refused.value.code == "precondition_failed"
         with pytest.raises(Conflict):
-            await one.cache.put("cart", ["bread"], if_version=version, ttl=0)
+            await one.cache.set("cart", ["bread"], if_version=version, ttl=0)
         stayed = await one.cache.entry("cart")
         assert stayed is not None
         assert (stayed.value, stayed.ttl) == (["milk"], None)
-        await one.cache.put("cart", ["bread"], if_version=int(newer.strip('"')))
+        await one.cache.set("cart", ["bread"], if_version=int(newer.strip('"')))
         assert await two.cache.get("cart") == ["bread"]
         assert await one.cache.entry("none") is None
         with pytest.raises(Conflict):
-            await one.cache.put("none", 1, if_version=newer)
+            await one.cache.set("none", 1, if_version=newer)
 
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
@@ -114,7 +114,7 @@ def test_ttl__touch_replaces_it_and_incr_from_created_keeps_it(
 
     async def scenario(one: Client, two: Client) -> None:
         assert not await one.cache.touch("k", 60)
-        await one.cache.put("k", "v", ttl=60)
+        await one.cache.set("k", "v", ttl=60)
         assert await two.cache.touch("k", 3_600)
         assert (await ttl(one, "k") or 0) > 60
         assert await two.cache.touch("k", None)
@@ -136,7 +136,7 @@ def test_ttl__touch_replaces_it_and_incr_from_created_keeps_it(
 def test_multi_key_calls__put_get_and_delete(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         values: dict[str, Any] = {f"k/{n}": [n] for n in range(30)} | {"b": b"\xff", "t": "text"}
-        versions = await one.cache.put_many(values, ttl=60)
+        versions = await one.cache.set_many(values, ttl=60)
         assert versions.keys() == values.keys()
         assert await two.cache.get_many([*values, "none"]) == values
         entry = await two.cache.entry("b")
@@ -152,7 +152,7 @@ def test_multi_key_calls__put_get_and_delete(tmp_path: Path, over_http: bool) ->
 def test_values_exceed_one_response__get_many_returns_all(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         values = {f"k/{n}": bytes([n]) * 1_000_000 for n in range(6)}
-        await one.cache.put_many(values)
+        await one.cache.set_many(values)
         assert await two.cache.get_many(values) == values
 
     run_with_cache_clients(tmp_path, scenario)
@@ -162,7 +162,7 @@ def test_get_many_with_a_type__decodes_values_and_leaves_out_those_that_do_not_m
     tmp_path: Path,
 ) -> None:
     async def scenario(one: Client, two: Client) -> None:
-        await one.cache.put_many({"pair": [1, 2], "text": "no pair", "triple": [1, 2, 3]})
+        await one.cache.set_many({"pair": [1, 2], "text": "no pair", "triple": [1, 2, 3]})
         keys = ["pair", "text", "triple", "missing"]
         assert await two.cache.get_many(keys, type=tuple[int, int]) == {"pair": (1, 2)}
 
@@ -172,7 +172,7 @@ def test_get_many_with_a_type__decodes_values_and_leaves_out_those_that_do_not_m
 def test_put_many_with_an_invalid_key__names_it_and_stores_the_others(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         with pytest.raises(Invalid) as refused:
-            await one.cache.put_many({"a": 1, "": 2, "c": 3})
+            await one.cache.set_many({"a": 1, "": 2, "c": 3})
         assert refused.value.extra["failed"] == [""]
         assert await two.cache.get_many(["a", "c"]) == {"a": 1, "c": 3}
 
@@ -187,7 +187,7 @@ def test_prefix__its_keys_are_listed_and_deleted_and_no_others(
 ) -> None:
     async def scenario(one: Client, two: Client) -> None:
         keys = [f"customer/7/{n}" for n in range(30 if over_http else 1_100)]
-        await one.cache.put_many(dict.fromkeys([*keys, "customer/70/1", "x"], 1), ttl=60)
+        await one.cache.set_many(dict.fromkeys([*keys, "customer/70/1", "x"], 1), ttl=60)
         assert await listed(two.cache.keys("customer/7/")) == sorted(keys)
         assert await two.cache.delete_prefix("customer/7/") == len(keys)
         assert await listed(one.cache.keys()) == ["customer/70/1", "x"]
@@ -200,8 +200,8 @@ def test_prefix__its_keys_are_listed_and_deleted_and_no_others(
 @stream_and_http
 def test_forget__invalidates_the_keys_with_that_tag(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
-        await one.cache.put("a", 1, ttl=60, tags=["shop/1", "red & blue"])
-        await two.cache.put_many({"b": 2, "c": 3}, tags=["shop/2"])
+        await one.cache.set("a", 1, ttl=60, tags=["shop/1", "red & blue"])
+        await two.cache.set_many({"b": 2, "c": 3}, tags=["shop/2"])
         await one.cache.add("d", 4, tags=["shop/2"])
         assert await two.cache.get_many([*"abcd"]) == {"a": 1, "b": 2, "c": 3, "d": 4}
         await two.cache.forget("red & blue")
@@ -216,16 +216,16 @@ def test_forget__invalidates_the_keys_with_that_tag(tmp_path: Path, over_http: b
 def test_blocking_client__supports_all_operations(tmp_path: Path) -> None:
     def scenario(client: sync.Client) -> None:
         cache = client.cache
-        cache.put_many({"a": 1, "b": 2}, ttl=60)
+        cache.set_many({"a": 1, "b": 2}, ttl=60)
         entry = cache.entry("a")
         assert entry is not None
-        assert cache.put("a", 3, if_version=entry.version)
+        assert cache.set("a", 3, if_version=entry.version)
         assert not cache.add("a", 4)
         assert cache.touch("a", 50)
         assert cache.incr("a", 2) == 5
         assert sorted(cache.keys()) == ["a", "b"]
         assert cache.get_many([*"ab"]) == {"a": 5, "b": 2}
-        cache.put("t", 1, tags=["x"])
+        cache.set("t", 1, tags=["x"])
         cache.forget("x")
         assert cache.get("t") is None
         assert cache.delete_many(["a"]) == 1
@@ -236,7 +236,7 @@ def test_blocking_client__supports_all_operations(tmp_path: Path) -> None:
 
 def test_incr__a_json_number_stays_a_number_and_text_stays_text(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
-        await one.cache.put_many({"number": 5, "text": "5"}, tags=["t"])
+        await one.cache.set_many({"number": 5, "text": "5"}, tags=["t"])
         for key in ("number", "text", "new"):
             await two.cache.incr(key, -5)
         found = await one.cache.get_many(["number", "text", "new"])
@@ -251,7 +251,7 @@ def test_incr__a_json_number_stays_a_number_and_text_stays_text(tmp_path: Path) 
 def test_one_string_as_a_list_of_keys__is_refused(tmp_path: Path, keys: Any) -> None:
     async def scenario(one: Client, two: Client) -> None:
         values = {"a": 1, "b": 2, "ab": 3}
-        await one.cache.put_many(values)
+        await one.cache.set_many(values)
         for call in (one.cache.get_many, one.cache.delete_many):
             with pytest.raises(Invalid, match="keys takes a list of strings, not one"):
                 await call(keys)
@@ -263,10 +263,10 @@ def test_one_string_as_a_list_of_keys__is_refused(tmp_path: Path, keys: Any) -> 
 def test_set_and_put__are_the_same_operation_in_both_clients(tmp_path: Path) -> None:
     def scenario(client: sync.Client) -> None:
         version = client.cache.set("a", 1)
-        client.cache.put("a", 2, if_version=version)
+        client.cache.set("a", 2, if_version=version)
         assert client.cache.set_many({"b": 3}).keys() == {"b"}
-        assert client.cache.put_many({"c": 4}).keys() == {"c"}
-        client.run(lambda inner: inner.cache.put("d", 5))
+        assert client.cache.set_many({"c": 4}).keys() == {"c"}
+        client.run(lambda inner: inner.cache.set("d", 5))
         assert client.cache.get_many(["a", "b", "c", "d"]) == {"a": 2, "b": 3, "c": 4, "d": 5}
 
     run_blocking(tmp_path, scenario)

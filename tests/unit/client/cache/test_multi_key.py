@@ -26,7 +26,7 @@ def test_many_keys__are_sent_in_full_batches() -> None:
         keys = [f"k{n}" for n in range(2_500)]
         counts = (1_000, 1_000, 500)
         node.responses = [(200, {"results": [done(9)] * count}) for count in counts]
-        assert await Cache(channel).put_many(dict.fromkeys(keys, 1)) == dict.fromkeys(keys, '"9"')
+        assert await Cache(channel).set_many(dict.fromkeys(keys, 1)) == dict.fromkeys(keys, '"9"')
         assert [len(args["items"]) for _, args in node.requests] == [*counts]
         node.responses = [(200, {"results": [done(9)] * count}) for count in counts]
         assert await Cache(channel).delete_many(keys + keys[:5]) == 2_500
@@ -39,7 +39,7 @@ def test_large_values__batches_are_limited_by_size() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [(200, {"results": [done(9)] * 2})] * 2 + [(200, {"version": 9})]
         values = {f"k{n}": b"x" * 200_000 for n in range(5)}
-        assert len(await Cache(channel).put_many(values)) == 5
+        assert len(await Cache(channel).set_many(values)) == 5
         assert [op for op, _ in node.requests] == ["set_many", "set_many", "set"]
 
     run_with_fake_node(scenario, "cache")
@@ -53,7 +53,7 @@ def test_put_many__refused_keys_are_retried_and_indeterminate_ones_are_not() -> 
             UNAVAILABLE,
         ]
         with pytest.raises(Indeterminate) as lost:
-            await Cache(channel).put_many(dict.fromkeys("abcd", 1) | {"e": float("nan")})
+            await Cache(channel).set_many(dict.fromkeys("abcd", 1) | {"e": float("nan")})
         assert lost.value.extra["failed"] == ["c", "d", "e"]
         assert [args.get("key") for _, args in node.requests] == [None, "b", "d"]
 
@@ -77,7 +77,7 @@ def test_whole_batch_unavailable__all_keys_fail_with_one_request() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [UNAVAILABLE]
         with pytest.raises(Unavailable) as away:
-            await Cache(channel).put_many({"a": 1, "b": 2})
+            await Cache(channel).set_many({"a": 1, "b": 2})
         assert away.value.extra["failed"] == ["a", "b"]
 
     run_with_fake_node(scenario, "cache")
@@ -96,7 +96,7 @@ def test_cache_wait_is_set__one_request_per_key() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [(200, {"version": 1}), ()]
         with pytest.raises(Indeterminate) as late:
-            await Cache(channel, CacheLimits(wait_s=0.5)).put_many({"a": 1, "b": 2})
+            await Cache(channel, CacheLimits(wait_s=0.5)).set_many({"a": 1, "b": 2})
         assert late.value.extra["failed"] == ["b"]
 
     run_with_fake_node(scenario, "cache")

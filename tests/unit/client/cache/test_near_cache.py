@@ -58,7 +58,7 @@ def test_value_read_often__read_without_a_request(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         values: dict[str, Any] = {"text": "t", "bytes": b"\xff", "number": 5, "list": [1, {"a": 2}]}
         for key, value in values.items():
-            await other.cache.put(key, value, ttl=60)
+            await other.cache.set(key, value, ttl=60)
             await read_until_cached(near, key)
             assert await near.cache.get(key) == value
             entry = await near.cache.entry(key)
@@ -87,12 +87,12 @@ def test_concurrent_writes__no_later_read_is_stale(tmp_path: Path) -> None:
             nonlocal written, ended
             for number in range(1, 101):
                 writer = near if number % 3 == 0 else other
-                await writer.cache.put("k", number)
+                await writer.cache.set("k", number)
                 written = number
                 await asyncio.sleep(0.01)
             ended = True
 
-        await other.cache.put("k", 0)
+        await other.cache.set("k", 0)
         writing = asyncio.create_task(write())
         assert near.cache.near is not None
         while not ended:
@@ -113,7 +113,7 @@ def test_idle_client__its_lease_expires_and_is_not_renewed(
     monkeypatch.setattr("dss.client.cache.near_cache.IDLE_S", 0.3)
 
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
-        await other.cache.put("k", "v")
+        await other.cache.set("k", "v")
         await read_until_cached(near, "k")
         core = made.nodes["cache-1"].service.core
         await until(lambda: not core.near.clients)
@@ -139,11 +139,11 @@ def test_event_loop_blocked_beyond_the_lease__reads_no_stale_value(tmp_path: Pat
                 asyncio.run(reader())
 
             held_up, written = threading.Event(), threading.Event()
-            await other.cache.put("k", "old")
+            await other.cache.set("k", "old")
             reading = asyncio.create_task(asyncio.to_thread(blocking))
             await asyncio.to_thread(held_up.wait)
             try:
-                await other.cache.put("k", "new")  # completes when the lease expires
+                await other.cache.set("k", "new")  # completes when the lease expires
             finally:
                 written.set()
             await reading
@@ -157,7 +157,7 @@ def test_node_without_near_cache_support__reads_go_to_the_node(
     monkeypatch.setattr(NearCacheOps, "ops", lambda self: {})
 
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
-        await other.cache.put("k", "v")
+        await other.cache.set("k", "v")
         for _ in range(20):
             assert await near.cache.get("k") == "v"
         assert near.cache.near is not None
@@ -169,7 +169,7 @@ def test_node_without_near_cache_support__reads_go_to_the_node(
 def test_older_cache_node_in_the_cluster__nothing_is_cached_locally(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         made.nodes["cache-1"].service.older_nodes["cache-2"] = None
-        await other.cache.put("k", "v")
+        await other.cache.set("k", "v")
         for _ in range(20):
             assert await near.cache.get("k") == "v"
         assert near.cache.near is not None
@@ -180,10 +180,10 @@ def test_older_cache_node_in_the_cluster__nothing_is_cached_locally(tmp_path: Pa
 
 def test_closed_client__no_write_waits_for_it(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
-        await other.cache.put("k", "v")
+        await other.cache.set("k", "v")
         await read_until_cached(near, "k")
         await near.aclose()
-        await other.cache.put("k", "new")
+        await other.cache.set("k", "new")
         core = made.nodes["cache-1"].service.core
         assert core.agent.counters.near_silent == 0
         assert not core.near.lines
@@ -197,7 +197,7 @@ def test_blocking_client__reads_new_values_and_its_fork_has_no_cached_entries(
 ) -> None:
     def blocking(url: str) -> None:
         with sync.connect(url, near_cache="1 MB") as client:
-            client.cache.put("k", {"a": 1})
+            client.cache.set("k", {"a": 1})
             near = client.cache._inner.near
             assert near is not None
             for _ in range(1_000):
@@ -206,7 +206,7 @@ def test_blocking_client__reads_new_values_and_its_fork_has_no_cached_entries(
                     break
                 time.sleep(0.005)
             assert near.find("k") is not None
-            client.cache.put("k", "new")
+            client.cache.set("k", "new")
             assert client.cache.get("k") == "new"
             child = os.fork()
             if child == 0:

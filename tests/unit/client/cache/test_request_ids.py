@@ -6,10 +6,9 @@ import uuid
 
 import pytest
 
-from dss.client import Cache, Conflict, Indeterminate, Invalid
+from dss.client import Conflict, Indeterminate, Invalid
 from dss.client.cache import request_ids
 from dss.server.core.mesi.messages import INCR
-from helpers.fakes.stream_node import run_with_fake_node
 from helpers.in_process.cache_client import run_with_cache_clients
 from helpers.in_process.cache_cluster import cluster
 from helpers.waiting import run
@@ -152,19 +151,3 @@ def test_failover__the_successor_refuses_an_id_that_it_cannot_check(
             assert result.code == "request_id_expired"
 
     run(main())
-
-
-def test_older_node__gets_no_id_and_no_retry():
-    older = (422, {"code": "invalid", "message": "unknown field", "field": "request_id"})
-    unknown = (504, {"code": "indeterminate", "message": "the home timed out"})
-
-    async def scenario(node, channel):
-        node.responses = [older, unknown]
-        with pytest.raises(Indeterminate):
-            await Cache(channel).incr("n")
-        node.responses = [unknown, older]  # the retry reaches an older node
-        with pytest.raises(Indeterminate):
-            await Cache(channel).incr("n")
-        assert ["request_id" in args for _, args in node.requests] == [True, False, True, True]
-
-    run_with_fake_node(scenario, "cache")

@@ -107,7 +107,7 @@ def test_load_outlasts_the_long_poll__waiters_keep_waiting(
     run_with_cache_clients(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("change", ["delete", "put", "forget", "delete_prefix", "clear"])
+@pytest.mark.parametrize("change", ["delete", "set", "forget", "delete_prefix", "clear"])
 def test_key_changes_during_the_load__loaded_value_is_not_stored(
     tmp_path: Path, change: str
 ) -> None:
@@ -115,8 +115,8 @@ def test_key_changes_during_the_load__loaded_value_is_not_stored(
         source = Source("old", waits=True)
         late = asyncio.create_task(one.cache.get_or_load("row", source.load, ttl=60, tags=["t"]))
         await source.began.wait()
-        if change == "put":
-            await two.cache.put("row", "new")
+        if change == "set":
+            await two.cache.set("row", "new")
         else:
             arguments = {"delete": ["row"], "forget": ["t"], "delete_prefix": ["ro"], "clear": []}
             await getattr(two.cache, change)(*arguments[change])
@@ -331,7 +331,7 @@ def test_value_is_stale__one_caller_reloads_and_the_others_get_the_stale_value(
 
 def test_value_of_another_type__is_reloaded_and_all_get_the_requested_type(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
-        await one.cache.put("k", {"usd": 5})
+        await one.cache.set("k", {"usd": 5})
         for _ in range(2):
             found = await two.cache.get_or_load("k", lambda: Price(7), type=Price)
             assert found == Price(7)
@@ -381,18 +381,18 @@ def test_explicit_load_lease__only_its_owner_stores_and_a_write_revokes_it(
         assert not theirs.claim
         for ttl in (None, 0):
             with pytest.raises(Conflict, match="the claim is empty") as refused:
-                await two.cache.put("k", "theirs", ttl=ttl, claim=theirs.claim)
+                await two.cache.set("k", "theirs", ttl=ttl, claim=theirs.claim)
             assert refused.value.code == "claim_ended"
         await two.cache.give_back("k", theirs.claim)
         assert await one.cache.get("k") is None
         await two.cache.delete("k")
         with pytest.raises(Conflict) as refused:
-            await one.cache.put("k", "old", claim=mine.claim)
+            await one.cache.set("k", "old", claim=mine.claim)
         assert refused.value.code == "claim_ended"
         mine = await one.cache.claim("k")
         await one.cache.give_back("k", mine.claim)
         theirs = await two.cache.claim("k", wait=0)
-        version = await two.cache.put("k", "new", claim=theirs.claim)
+        version = await two.cache.set("k", "new", claim=theirs.claim)
         assert await one.cache.claim("k") == ("new", version, None, "")
         assert (await two.cache.claim("k", wait=None)).value == "new"
 

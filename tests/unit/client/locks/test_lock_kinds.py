@@ -337,7 +337,7 @@ def test_blocking_client__has_the_same_api() -> None:
         client.queue("q").send({"n": 1})
         (message,) = client.queue("q").receive(wait=1)
         client.queue("q").ack(message)
-        client.cache.put("k", {"n": 1})
+        client.cache.set("k", {"n": 1})
         assert client.cache.get("k") == {"n": 1}
         assert client.cache.delete("k")
 

@@ -332,7 +332,7 @@ def test_lock_lost_inside_its_block__can_be_entered_again() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.session() as session:
             outer = client.lock("a", session=session)
-            held = await outer.acquire_as(asyncio.current_task())
+            held = await outer.__aenter__()
             fake.apply([fake.command("session.end", {"session": session.id})])
             session.lose("gone")
             assert not held.is_safe

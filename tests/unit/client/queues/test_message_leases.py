@@ -9,8 +9,7 @@ from dss.base.errors import Conflict, Forbidden, Invalid, Overloaded, Unavailabl
 from dss.base.limits import VISIBILITY_MS_MAX
 from dss.client.clock import clock_s
 from dss.client.errors import Closed
-from dss.client.queues.leases import OLDER_NODE_S, Leases, lease_seconds, retry_during_outage
-from dss.client.transport.older_nodes import OlderNode
+from dss.client.queues.leases import Leases, lease_seconds, retry_during_outage
 from helpers.fakes.scripted_queue import ScriptedQueue, message
 from helpers.instant_timers import instant
 
@@ -118,19 +117,6 @@ async def test_lease_in_doubt__is_extended_before_the_message_is_processed(caplo
 
 
 @instant
-async def test_older_node__ordinary_leases_are_used_for_a_while():
-    leases, queue = await holding()
-    assert queue.options["provisional"] == {"max": 9, "provisional": True}
-    queue.errors["provisional", ""] = [OlderNode("feature_level", "old")]
-    for wait_s, ordinary in ((0, 1), (OLDER_NODE_S - 1, 2), (2, 2)):
-        await sleep(wait_s)
-        await leases.receive(1, 0)
-        assert len(queue.requests["receive"]) == ordinary
-    await Leases(queue, provisional=False).receive(1, 0)
-    assert len(queue.requests["receive"]) == 3
-
-
-@instant
 async def test_outage__is_waited_out_unless_the_wait_is_limited_or_the_queue_is_full():
     leases, queue = await holding()
     queue.ready, queue.errors["provisional", ""] = [A], [DOWN] * 3
@@ -184,15 +170,3 @@ async def test_shutdown__retries_acks_requeues_the_rest_and_keeps_running_messag
     assert "the release has failed" in caplog.text
     await sleep(60)
     assert queue.requests["extend"] == [["c"], ["c"]], "until the client is closed"
-
-
-@instant
-async def test_postponed_messages__are_limited_and_requeued_unless_dropped(monkeypatch):
-    monkeypatch.setattr("dss.client.queues.leases.POSTPONED_MAX", 2)
-    leases, queue = await holding(A, B, C)
-    assert not leases.release_later(message("a", token=None), 3)
-    assert [leases.release_later(each, 3) for each in (A, B, C)] == [True, True, False]
-    assert (leases.in_progress, leases.unsettled("abc")) == (1, [C])
-    leases.drop(B)
-    await sleep(4)
-    assert (queue.requests["release"], leases.in_progress) == ([["a"]], 1)

@@ -29,9 +29,9 @@ def test_iterables__are_consumed_in_the_callers_thread(tmp_path: Path) -> None:
             yield from items
 
         cache = client.cache
-        cache.put("p/1", 1, tags=lazy("t"))
+        cache.set("p/1", 1, tags=lazy("t"))
         cache.add("p/2", 2, tags=lazy("t"))
-        cache.put_many({"p/3": 3}, tags=lazy("t"))
+        cache.set_many({"p/3": 3}, tags=lazy("t"))
         cache.claim("p/3", tags=lazy("t"))
         cache.get_or_load("p/3", int, tags=lazy("t"))
         client.queue("q").redrive(lazy())

@@ -8,7 +8,6 @@ from dss.base.errors import Indeterminate, Invalid, Overloaded
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.client import Closed
 from dss.client.queues.queue import Queue
-from dss.client.transport import send_batcher
 from dss.client.transport.channel import Channel
 from helpers.fakes.stream_node import FakeNode, run_with_fake_node
 
@@ -129,19 +128,6 @@ def test_outcome_unknown__each_send_is_indeterminate_and_none_is_retried(respons
         node.responses = [response]
         assert [type(end) for end in await send_all(queue)] == [Indeterminate] * 10
         assert len(node.requests) == 1
-
-    connected(scenario)
-
-
-def test_older_node__batching_is_disabled_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(node: FakeNode, queue: Queue) -> None:
-        unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_bytes"}
-        node.responses = [(422, unknown), *SINGLE_RESPONSES, *SINGLE_RESPONSES, BATCH_RESPONSE]
-        assert [await send_all(queue), await send_all(queue)] == [IDS, IDS]
-        later_s = send_batcher.clock_s() + send_batcher.DISABLED_S
-        monkeypatch.setattr(send_batcher, "clock_s", lambda: later_s)
-        assert await send_all(queue) == IDS
-        assert len(node.requests) == 22
 
     connected(scenario)
 

@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dss.base.errors import Unavailable
-from dss.client.queues.leases import POSTPONED_MAX
 from dss.client.worker.shared_leases import (
+    SPARE_RECEIPTS,
     ChildTables,
     LeaseKeeper,
     Receipt,
@@ -46,7 +46,7 @@ def test_table__reuses_freed_slots():
 
 
 def test_receipts__fit_for_all_slots_and_the_waiting_messages_of_each_queue():
-    table, count = ChildTables(3, 2).receipts, 3 + 2 * (POSTPONED_MAX + 1)
+    table, count = ChildTables(3, 2).receipts, 3 + 2 * SPARE_RECEIPTS
     for number in range(count):
         table.add(Receipt(0, str(number)))
     assert len(table.read()) == count

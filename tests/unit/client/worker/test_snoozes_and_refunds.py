@@ -103,10 +103,8 @@ def test_snooze_method__accepts_a_unix_time(api, ahead_s, state):
     with_worker(scenario)
 
 
-@pytest.mark.parametrize(
-    ("level", "fair", "key"), [(5, True, "k"), (6, False, "k"), (6, True, None)]
-)
-def test_pause_is_refused__the_task_is_still_snoozed(level, fair, key, caplog):
+@pytest.mark.parametrize(("fair", "key"), [(False, "k"), (True, None)])
+def test_pause_is_refused__the_task_is_still_snoozed(fair, key, caplog):
     async def scenario(worker, queue):
         async def request():
             raise Snooze(3_600, pause="key")
@@ -122,7 +120,7 @@ def test_pause_is_refused__the_task_is_still_snoozed(level, fair, key, caplog):
             await counts(queue, delayed=1, nacked=0, dead=0)
         assert "its key is not paused" in caplog.text
 
-    with_worker(scenario, level)
+    with_worker(scenario)
 
 
 def test_consumer_pauses_its_queue__its_prefetched_messages_do_not_start():
@@ -151,7 +149,7 @@ def test_tasks_that_cannot_start__leave_the_only_token_to_one_that_can():
 
 
 @pytest.mark.slow
-def test_nodes_have_no_refunds__a_full_worker_leaves_the_token_alone():
+def test_full_worker__leaves_the_token_alone():
     async def scenario(worker, queue):
         gate, calls = asyncio.Event(), worker.connected().queue("calls")
         call = worker.task("call", queue="calls")(lambda: None)
@@ -166,7 +164,7 @@ def test_nodes_have_no_refunds__a_full_worker_leaves_the_token_alone():
             gate.set()
             await counts(calls, acked=1)
 
-    with_worker(scenario, level=5, concurrency=1)
+    with_worker(scenario, concurrency=1)
 
 
 def test_celery_task_group_snoozes__the_pool_gets_the_longest_snooze():

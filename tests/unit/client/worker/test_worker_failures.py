@@ -9,7 +9,7 @@ import pytest
 import uvloop
 
 from dss.client import Queue, Worker, connect
-from dss.client.queues import deferrals, leases, poison
+from dss.client.queues import deferrals, poison
 from dss.client.queues.requests import QueueRequests
 from dss.client.worker import attempts
 from helpers.clients.queue_stats import counter, counts
@@ -53,9 +53,8 @@ def test_base_exception__is_retried_and_then_a_dead_letter(kind: type[BaseExcept
 
 
 @pytest.mark.parametrize(("retries", "crashes", "together"), [(5, 2, 1), (1, 1, 1), (5, 1, 4)])
-@pytest.mark.parametrize("level", [4, 5])
 def test_redelivery_after_crashes__alone_from_the_third_attempt_and_on_the_last(
-    retries: int, crashes: int, together: int, level: int
+    retries: int, crashes: int, together: int
 ) -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         barrier, active, seen = asyncio.Barrier(together), set(), []
@@ -75,7 +74,7 @@ def test_redelivery_after_crashes__alone_from_the_third_attempt_and_on_the_last(
             await counts(queue, acked=4)
         assert max(seen) == (together, together, crashes + 1)
 
-    with_worker(scenario, level)
+    with_worker(scenario)
 
 
 def test_lease_of_another_message_has_expired__a_retry_does_not_run_alone() -> None:
@@ -199,11 +198,7 @@ def test_unknown_task_is_redriven__it_is_offered_to_others_again() -> None:
     with_worker(scenario, unknown_retries=1)
 
 
-@pytest.mark.parametrize(
-    ("level", "expected"), [(4, {"leased": 3, "delayed": 2}), (5, {"delayed": 5, "nacked": 0})]
-)
-def test_many_unknown_tasks__the_excess_waits_in_the_queue(monkeypatch, level, expected) -> None:
-    monkeypatch.setattr(leases, "POSTPONED_MAX", 3)
+def test_many_unknown_tasks__wait_in_the_queue(monkeypatch) -> None:
     monkeypatch.setattr(deferrals, "BACKOFF", deferrals.BACKOFF._replace(initial_s=600))
 
     async def scenario(worker: Worker, queue: Queue) -> None:
@@ -212,9 +207,9 @@ def test_many_unknown_tasks__the_excess_waits_in_the_queue(monkeypatch, level, e
         await queue.send_many([{"task": "new"}] * 5)
         await known.send()
         async with running(worker):
-            await counts(queue, acked=1, **expected)
+            await counts(queue, acked=1, delayed=5, nacked=0)
 
-    with_worker(scenario, level, concurrency=1)
+    with_worker(scenario, concurrency=1)
 
 
 @pytest.mark.slow
