@@ -320,17 +320,9 @@ def _waited_for(lab: Lab) -> list[str]:
     return [c["type"] for c in lab.status["conditions"] if c["observedGeneration"] < generation]
 
 
-@pytest.mark.parametrize(
-    ("change", "named"),
-    [
-        ({"lock": {"replicas": 5}}, "spec.lock.replicas: a change needs feature level 3"),
-        ({"cache": {"replicas": 4}}, "or revert to 2"),
-        ({"queue": {"storage": {"size": "1Gi"}}}, "volume claims of demo-queue"),
-    ],
-)
-def test_unsupported_change__touches_nothing_and_reports_what_to_revert(
-    change: dict[str, Any], named: str
-) -> None:
+def test_unsupported_change__touches_nothing_and_reports_what_to_revert() -> None:
+    change = {"queue": {"storage": {"size": "1Gi"}}}
+
     async def scenario() -> None:
         lab = Lab()
         await lab.formed()
@@ -339,7 +331,7 @@ def test_unsupported_change__touches_nothing_and_reports_what_to_revert(
         await lab.reconcile()
         assert lab.state() == before
         assert lab.condition("Progressing") == ("False", "NotSupported")
-        assert named in lab.message("Progressing")
+        assert "volume claims of demo-queue" in lab.message("Progressing")
         assert lab.condition("Ready") == ("True", "Serving")
         assert _waited_for(lab) == ["Ready"]
         lab.process()  # a restarted operator sees it the same way
@@ -436,7 +428,7 @@ def test_foreign_tokens_secret__the_hashes_are_written_once_and_match_later() ->
         lab.api.remove("secrets", "demo-tokens")
         await lab.settle()
         keys = set(lab.api.get("secrets", "demo-tokens")["data"])
-        assert keys == {"admin", "client", "operator", "metrics"}
+        assert keys == {"admin", "client", "operator", "viewer", "metrics"}
         assert lab.api.get("secrets", "demo-auth")["data"] == hashes
         assert lab.condition("Ready") == ("True", "Serving")
 

@@ -133,6 +133,7 @@ class FakeNodes:
             "group_id": group_id, "role": role, "leader": leader, "term": self.term,
             "voted_for": member if role == "candidate" else leader, "last_log_term": 2,
             "last_log_index": 10, "commit_index": 10, "applied_index": 10, "voters": voters,
+            "feature_level": FEATURE_LEVEL,
         }  # fmt: skip
 
     async def post(self, host: str, path: str, token: str, body: dict[str, Any]) -> None:

@@ -42,7 +42,7 @@ def test_first_time__all_generated_and_all_different() -> None:
         for key, value in values.items()
         if name != "demo-auth" and key not in ("url", "admin-user")
     ]
-    assert len(made) == len(set(made)) == 7
+    assert len(made) == len(set(made)) == 8
     assert found["demo-grafana"]["admin-user"] == "admin"
 
 
@@ -73,7 +73,12 @@ def test_mounted_tokens_file__holds_only_hashes() -> None:
     tokens, text = found["demo-tokens"], found["demo-auth"]["tokens.json"]
     assert json.loads(text) == [
         {"name": name, "sha256": hashlib.sha256(tokens[name].encode()).hexdigest(), "role": role}
-        for name, role in (("admin", "admin"), ("client", "client"), ("operator", "admin"))
+        for name, role in (
+            ("admin", "admin"),
+            ("client", "client"),
+            ("operator", "admin"),
+            ("viewer", "viewer"),
+        )
     ]
     assert not [value for value in tokens.values() if value in text]
 

@@ -111,19 +111,13 @@ def test_sidecar_outlives_a_failed_attempt__the_pod_is_stopped_so_that_the_job_r
     run(scenario())
 
 
-@pytest.mark.parametrize("older_image", [False, True])
-def test_retention_fails__one_successful_backup_with_a_warning(older_image: bool) -> None:
+def test_retention_fails__one_successful_backup_with_a_warning() -> None:
     async def scenario() -> None:
         backup = await _started(schedule="@daily")
         backup.succeed(JOB, name="first", previous_clusters=[{"name": "old", "messages": 3}])
         await backup.reconcile()
         backup.fire("next")
-        if older_image:
-            message = "s3://x/ns/b/made is complete, but older backups were not deleted: denied"
-            error = json.dumps({"code": "retention_failed", "message": message})
-            backup.pod("next", "Failed", terminated=FAILED | {"message": f"copied\n{error}\n"})
-        else:
-            backup.succeed("next", retention_error="denied")
+        backup.succeed("next", retention_error="denied")
         for _ in range(2):
             reason, message = await backup.reconcile()
         assert reason == "Succeeded"
@@ -131,7 +125,7 @@ def test_retention_fails__one_successful_backup_with_a_warning(older_image: bool
         assert backup.status["lastSuccessfulBackup"]["retentionError"] == "denied"
         warnings = [event["reason"] for event in backup.api.events if event["type"] == "Warning"]
         assert warnings == ["PreviousCluster", "RetentionFailed"]
-        assert backup.api.has("jobs", "next") != older_image
+        assert backup.api.has("jobs", "next")
 
     run(scenario())
 

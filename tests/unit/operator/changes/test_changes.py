@@ -11,7 +11,7 @@ from dss.base.levels import FEATURE_LEVEL
 from dss.deploy.kube.redis import get_maxmemory
 from dss.deploy.kube.trial import PROGRAM
 from dss.server.config.tokens import parse_tokens
-from dss_operator.changes.tokens import CAPACITY
+from dss_operator.changes.tokens import SECRET_TOKENS_MAX, Capacity
 from dss_operator.plan.plan import decoded_secret, encoded_secret
 from helpers.in_process.operator.changes import (
     BROKEN,
@@ -421,7 +421,7 @@ async def test_token_rotated__both_valid_for_the_overlap_across_operator_restart
 async def test_invalid_token_values__reported_and_the_valid_ones_are_used():
     lab = await serving()
     own = decoded_secret(lab.api.get("secrets", "demo-tokens"))["client"]
-    many = {f"z{at}{'_' * 80}": f"{FIRST}{at}" for at in range(CAPACITY.tokens + 20)}
+    many = {f"z{at}{'_' * 80}": f"{FIRST}{at}" for at in range(SECRET_TOKENS_MAX + 20)}
     put_secret(lab, a=FIRST, b=FIRST, c=own, short="abc", lines=f"{SECOND}\n{SECOND}", **many)
     lab.want(auth={"tokenSecrets": [{"name": "typo"}, {"name": "apps", "role": "admin"}]})
     await lab.converge()
@@ -431,7 +431,7 @@ async def test_invalid_token_values__reported_and_the_valid_ones_are_used():
         "Secret typo",
         "short of Secret apps",
         "lines of Secret apps",
-        f"limited to {CAPACITY.tokens}",
+        f"at most {SECRET_TOKENS_MAX} tokens",
     ):
         assert part in lab.message("Degraded")
     assert "token-of" not in lab.message("Degraded")
@@ -464,7 +464,8 @@ async def test_scoped_token__reaches_the_nodes_and_keeps_its_scope_while_it_reti
 
 
 @scenario
-async def test_unusable_scopes__are_reported_and_never_break_the_token_list():
+async def test_unusable_scopes__are_reported_and_never_break_the_token_list(monkeypatch):
+    monkeypatch.setattr("dss_operator.changes.tokens.CAPACITY", Capacity(96, 63 * 1024))
     lab = await serving()
     put_secret(lab, **{f"key{at}": f"{FIRST}{at}" for at in range(40)})
     wide = [{"actions": ["*"], "prefixes": [f"{at}{'x' * 200}" for at in range(32)]}]

@@ -211,6 +211,8 @@ async def test_minor_problem_and_a_lost_member__the_member_comes_first(cause, mi
 async def test_placement__the_condition_and_the_metric_agree(component, spec, machines, is_shared):
     lab = Lab(**{component: spec})
     lab.nodes.members["queue"] = spec.get("replicationFactor", 3)  # the voters of each partition
+    if component == "lock":
+        lab.nodes.members["lock"] = spec["replicas"]
     await lab.reconcile()
     lab.api.run_sets()
     for name in lab.api.names("pods"):
