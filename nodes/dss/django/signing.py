@@ -38,7 +38,7 @@ _DEFAULT_CLASSES: Final = (
     "django_redis.serializers.pickle.PickleSerializer",
     "django_redis.compressors.identity.IdentityCompressor",
 )
-MISSING: Final = object()
+MISSING: Final = sentinel("MISSING")
 _log = logging.getLogger("dss.django")
 
 

@@ -31,7 +31,7 @@ PREFIX_BYTES_MAX: Final = NAME_BYTES_MAX // 2
 _OPTIONS: Final = ("ca_file", "cache_wait", "endpoints", "headers", "name", "near_cache", "token")
 _SIGNATURE_BYTES: Final = 32
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
-_MISSING: Final = object()
+_MISSING: Final = sentinel("_MISSING")
 _DEFAULT_PREFIX: Final = "flask_cache_"
 """The CACHE_KEY_PREFIX that Flask-Caching gives every cache whose application sets none."""
 _log = logging.getLogger("dss.flask")

@@ -27,6 +27,8 @@ from dss.server.config.config import load_variables
 from dss.server.node.process import prepare_process
 from dss.server.observe import resources
 from dss.server.storage.identity import access_errors
+lazy from dss.local.certificates import CertificateDirectory
+lazy from dss.server.pki.authority import Subject
 
 log = logging.getLogger("dss.node")
 
@@ -114,9 +116,6 @@ def _check_counts(data: DataDir) -> None:
 
 def _issue_certificate(path: Path, names: tuple[str, ...]) -> dict[str, str]:
     """Issue or renew the server's certificate in `path`, and return the variables that use it."""
-    from dss.local.certificates import CertificateDirectory
-    from dss.server.pki.authority import Subject
-
     directory = CertificateDirectory(path)
     hosts = tuple(dict.fromkeys((HOST, "::1", "localhost", *names)))
     try:

@@ -36,6 +36,8 @@ from dss.server.common import internal_limits
 from dss.server.config.config import is_set, load_variables
 from dss.server.config.variables import QUEUE_MIB
 from dss.server.storage.identity import access_errors
+lazy from dss.local.certificates import CertificateDirectory
+lazy from dss.server.pki.authority import Subject
 
 NODE = (sys.executable, "-P", "-m", "dss.cli.main", "node")
 """The command that starts a node. -P stops a local `dss` folder from shadowing the package."""
@@ -118,9 +120,6 @@ def _check_protections(options: UpOptions, environ: Mapping[str, str], memory_ur
 
 def _with_tls(nodes: Sequence[LocalNode], path: Path, mode: str) -> tuple[LocalNode, ...]:
     """Issue or renew the nodes' certificates in `path`, and return the nodes set to use them."""
-    from dss.local.certificates import CertificateDirectory
-    from dss.server.pki.authority import Subject
-
     directory = CertificateDirectory(path)
     try:
         directory.issue(Subject(node.id, node.role, (HOST, "localhost")) for node in nodes)

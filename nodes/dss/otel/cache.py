@@ -19,7 +19,7 @@ from dss.otel.spans import Function, Patch, Scope, Wrap, is_enabled, sdk_scope, 
 
 _HIT: Final = "dss.cache.hit"
 _BATCH_SIZE: Final = "db.operation.batch.size"
-_MISS: Final = object()
+_MISS: Final = sentinel("_MISS")
 
 
 def patches() -> Iterator[Patch]:

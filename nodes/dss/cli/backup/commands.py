@@ -31,6 +31,9 @@ from dss.server.config.config import load_node_config
 from dss.server.config.nodes import NodeConfig
 from dss.server.storage.manifest import Manifest
 from dss.server.storage.seed import has_data
+lazy from dss.local.restore import restore_all
+lazy from dss.server.api.cluster.routes import node_url
+lazy from dss.server.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
 
 _OMITTED: Final = {"results": "other values that are named like results", "sessions": "sessions"}
 """What a backup lacks without each value of --include."""
@@ -175,8 +178,6 @@ def restore(args: argparse.Namespace) -> int:
     manifest = archive.read_manifest(source)
     _check_complete(manifest, _RESTORE_REMEDY, is_required=args.require_complete)
     # Imported here because it needs POSIX, and `dss backup` must work on Windows.
-    from dss.local.restore import restore_all
-
     options = UpOptions(
         lock=args.lock,
         queue=args.queue,
@@ -203,8 +204,6 @@ def restore_node(
     open_source: Callable[[], Location], config: NodeConfig, *, require_complete: bool = True
 ) -> str:
     """Restore a backup into one node's data directory if it is empty, and return a status line."""
-    from dss.server.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
-
     node_id, path = config.node_id, Path(config.data_dir)
     if config.role == "cache":
         return f"{node_id}: nothing to restore: the lock nodes restore the cache values"
@@ -230,8 +229,6 @@ def _is_bootstrapped(config: NodeConfig) -> bool:
 
     If so, a failed restore is not fatal, because this node can get its data from its peers.
     """
-    from dss.server.api.cluster.routes import node_url
-
     scheme = "https" if config.tls == "require" else "http"
     ca_file = config.tls_ca_file if scheme == "https" else None
     urls = [node_url(peer, scheme) for peer in config.raft_peers if peer.id != config.node_id]

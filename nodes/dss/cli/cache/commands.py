@@ -3,6 +3,7 @@
 import argparse
 import base64
 import sys
+from itertools import batched
 from typing import Any
 
 from dss.base.errors import EXIT_USAGE
@@ -175,8 +176,8 @@ def _batch(client: HttpClient, verb: str, field: str, items: list[Any]) -> list[
     Missing keys are skipped. Any other failed item raises CliError.
     """
     done = []
-    for start in range(0, len(items), BATCH_ITEMS_MAX):
-        body = {field: items[start : start + BATCH_ITEMS_MAX]}
+    for batch in batched(items, BATCH_ITEMS_MAX, strict=False):
+        body = {field: batch}
         results = client.request("cache", "POST", f"/v1/cache:{verb}", body).json()["results"]
         for item, result in zip(body[field], results, strict=False):
             if result.pop("ok"):

@@ -24,6 +24,7 @@ from dss.server.common.internal_limits import (
     SERVE_MEMORY_MIB,
     SERVE_MEMORY_MIB_MIN,
 )
+lazy from dss.server.config.memory_url import parse_memory_url
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -372,8 +373,6 @@ def _base_port(text: str) -> int:
 
 
 def _memory(text: str) -> str:
-    from dss.server.config.memory_url import parse_memory_url
-
     try:
         parse_memory_url(text)
     except ValueError as error:

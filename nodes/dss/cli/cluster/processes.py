@@ -7,15 +7,22 @@ import shlex
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import msgspec
 
 from dss.base.errors import EXIT_CONFIG, ConfigProblem
 from dss.cli.common.streams import unescaped
 from dss.cli.common.suggestions import command, program
-
-if TYPE_CHECKING:
-    from dss.server.config.config import Problem
-    from dss.server.config.envfile import EnvFile
+lazy from dss.deploy.stack import check_env_file, env_file_warnings
+lazy from dss.local.datadir import DataDir
+lazy from dss.local.down import down as stop_cluster
+lazy from dss.local.options import ServeOptions, UpOptions
+lazy from dss.local.serve import serve as run_server
+lazy from dss.local.up import up as run_cluster
+lazy from dss.server.config.config import Problem, check, load_node_config, report
+lazy from dss.server.config.envfile import EnvFile, read_env_file
+lazy from dss.server.node.process import run
+lazy from dss.server.transport.tls import Tls
 
 
 def _environment(args: argparse.Namespace) -> dict[str, str]:
@@ -25,16 +32,11 @@ def _environment(args: argparse.Namespace) -> dict[str, str]:
 
 def node(args: argparse.Namespace) -> int:
     """Run one node, configured by environment variables, until SIGTERM."""
-    from dss.server.node.process import run
-
     return run(_environment(args))
 
 
 def up(args: argparse.Namespace) -> int:
     """Run a whole cluster on this machine, in the foreground or in the background."""
-    from dss.local.options import UpOptions
-    from dss.local.up import up as run_cluster
-
     options = UpOptions(
         lock=args.lock,
         queue=args.queue,
@@ -54,9 +56,6 @@ def up(args: argparse.Namespace) -> int:
 
 def serve(args: argparse.Namespace) -> int:
     """Run locks, queues and the cache in this process, until SIGTERM."""
-    from dss.local.options import ServeOptions
-    from dss.local.serve import serve as run_server
-
     defaults, environ = ServeOptions(), _environment(args)
     options = ServeOptions(
         data_dir=args.data_dir or Path(environ.get("DATA_DIR", "").strip() or defaults.data_dir),
@@ -74,10 +73,6 @@ def serve(args: argparse.Namespace) -> int:
 
 def down(args: argparse.Namespace) -> int:
     """Stop the cluster of a data directory, if one is running."""
-    from dss.local.datadir import DataDir
-    from dss.local.down import down as stop_cluster
-    from dss.local.options import ServeOptions
-
     path = args.data_dir.absolute()
     if stop_cluster(path, args.wait):
         print(f"stopped the cluster; its data stays in {path}")
@@ -93,9 +88,6 @@ def down(args: argparse.Namespace) -> int:
 
 def _certificate_problems(environ: dict[str, str]) -> list[Problem]:
     """Return the problem, if any, with the certificate files of an otherwise valid environment."""
-    from dss.server.config.config import Problem, load_node_config
-    from dss.server.transport.tls import Tls
-
     config = load_node_config(environ)
     try:
         if config.tls != "off":
@@ -108,8 +100,6 @@ def _certificate_problems(environ: dict[str, str]) -> list[Problem]:
 
 def load_env_file(path: Path) -> EnvFile:
     """Read a Compose `.env` file. Raises ConfigProblem if it cannot be read."""
-    from dss.server.config.envfile import read_env_file
-
     try:
         return read_env_file(path, os.environ)
     except FileNotFoundError:
@@ -122,23 +112,17 @@ def load_env_file(path: Path) -> EnvFile:
 
 def config_check(args: argparse.Namespace) -> int:
     """Print every configuration problem on its own line. Return exit code 78 if there is any."""
-    from dss.server.config.config import check, report
-
     warnings: list[Problem] = []
     if args.env_file is None:
         environ = _environment(args)
         problems = check(environ) or _certificate_problems(environ)
         source = "the environment"
     else:
-        from dss.deploy.stack import check_env_file, env_file_warnings
-
         source = str(args.env_file)
         env = load_env_file(args.env_file)
         problems = check_env_file(env, os.environ)
         warnings = env_file_warnings(env, os.environ)
     if args.json:
-        import msgspec
-
         found = {"problems": problems, "warnings": warnings}
         print(json.dumps(msgspec.to_builtins(found), ensure_ascii=False, indent=2))
         return EXIT_CONFIG if problems else 0

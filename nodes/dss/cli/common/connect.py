@@ -2,14 +2,11 @@
 
 import argparse
 import os
-from typing import TYPE_CHECKING
 
 from dss.base.client_identity import this_process
 from dss.cli.common.http import HttpClient
 from dss.client_common.endpoints import local_endpoints
-
-if TYPE_CHECKING:
-    from dss.client.sync import Client
+lazy from dss.client.sync import Client, connect
 
 
 def http_client(args: argparse.Namespace) -> HttpClient:
@@ -25,8 +22,6 @@ def sdk_client(args: argparse.Namespace) -> Client:
 
     Other users see the client's lock session under the name `host:pid`.
     """
-    from dss.client.sync import connect
-
     return connect(_endpoints(args) or None, name=session_label(), headers=sdk_headers())
 
 

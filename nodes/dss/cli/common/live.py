@@ -6,6 +6,10 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+lazy from rich.console import Console, Group
+lazy from rich.live import Live
+lazy from rich.text import Text
+
 from dss.base.escapes import escape_controls
 from dss.cli.common.output import rich_table
 from dss.cli.common.streams import unescaped
@@ -15,9 +19,6 @@ class LiveOutput:
     """A context manager for a terminal table that is redrawn in place by each call to `update`."""
 
     def __init__(self) -> None:
-        from rich.console import Console
-        from rich.live import Live
-
         console = Console(file=unescaped(sys.stdout), no_color=bool(os.environ.get("NO_COLOR")))
         self._live = Live(console=console, auto_refresh=False)
 
@@ -32,9 +33,6 @@ class LiveOutput:
         self, lines: Sequence[str], header: Sequence[str], rows: Sequence[Sequence[str]]
     ) -> None:
         """Redraw the display: `lines`, then the table, then the current time."""
-        from rich.console import Group
-        from rich.text import Text
-
         table = rich_table(header, rows)
         now = Text(time.strftime("%H:%M:%S"), style="dim")
         texts = [Text(escape_controls(line)) for line in lines]

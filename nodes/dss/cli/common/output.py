@@ -9,6 +9,10 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final, TextIO
 
+lazy from rich.console import Console
+lazy from rich.table import Table
+lazy from rich.text import Text
+
 from dss.base.escapes import escape_controls as escape_controls
 from dss.base.escapes import escape_lines
 from dss.cli.common.json_bodies import dumps
@@ -76,8 +80,6 @@ class Output:
         self._out.buffer.flush()
 
     def _rich(self, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-        from rich.console import Console
-
         table = rich_table(header, rows)
         Console(file=unescaped(self._out), no_color=bool(os.environ.get("NO_COLOR"))).print(table)
 
@@ -138,9 +140,6 @@ def duration(ms: float | None) -> str:
 
 def rich_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> Any:
     """Return a rich `Table` that shows all text literally, even if it looks like markup."""
-    from rich.table import Table
-    from rich.text import Text
-
     table = Table(box=None, pad_edge=False, header_style="bold")
     for name in header:
         table.add_column(Text(escape_controls(name)), overflow="fold")

@@ -14,6 +14,7 @@ from dss.cli.common.output import GOOD, PENDING, Output, Styled, duration
 from dss.cli.common.suggestions import command
 from dss.cli.locks.acquisition import Acquisition, close_session, open_session
 from dss.cli.locks.wait_notice import wait_notice
+lazy from dss.cli.locks.run import run_with_lock, unwinding_on_signals
 
 
 def acquire(args: argparse.Namespace) -> int:
@@ -81,8 +82,6 @@ def run(args: argparse.Namespace) -> int:
             "dss lock run demo -- sleep 5",
             exit_code=2,
         )
-    from dss.cli.locks.run import run_with_lock, unwinding_on_signals
-
     with unwinding_on_signals(), sdk_client(args) as client:
         with wait_notice(args):
             handle = client.lock(args.name, ttl=args.ttl, wait=args.wait, shared=args.shared)

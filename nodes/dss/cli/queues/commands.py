@@ -19,6 +19,7 @@ from dss.cli.queues.keys import with_burst
 from dss.cli.queues.nodes import QueueClient, announce_created, body_of, sent_line
 from dss.cli.queues.rates import format_setting
 from dss.cli.queues.states import count_label
+lazy from dss.cli.queues.stdin import send_lines
 
 _LIMITS: Final = ("max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate")
 _REJECTED_STATUSES: Final = (413, 422, 429)
@@ -58,8 +59,6 @@ def create(args: argparse.Namespace) -> int:
 def send(args: argparse.Namespace) -> int:
     """Send every BODY in order, and create the queue if it does not exist."""
     if args.body == ["-"]:
-        from dss.cli.queues.stdin import send_lines
-
         return send_lines(args)
     check_message_ids(args, len(args.body))
     options = _without_none(

@@ -39,7 +39,7 @@ from dss.client.clock import now_s
 from dss.client.keywords import LoadKeywords
 from dss.client.transport.channel import Channel
 
-_NOTHING: Final = object()
+_NOTHING: Final = sentinel("_NOTHING")
 _TTL_FROM: Final = ("now", "created")
 _log = logging.getLogger("dss.client")
 _log.addFilter(redact_record)  # a cache key may contain a session id

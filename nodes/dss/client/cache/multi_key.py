@@ -7,7 +7,7 @@ rejects because of one bad item.
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
@@ -137,8 +137,7 @@ async def one_by_one[T](
 ) -> Outcomes[T]:
     """Call `call` for each key, at most `concurrency` at a time, and return the outcomes."""
     outcomes: dict[str, T | BaseException] = {}
-    for at in range(0, len(keys), concurrency):
-        part = keys[at : at + concurrency]
+    for part in batched(keys, concurrency, strict=False):
         outcomes.update(zip(part, await _gather(call, part), strict=True))
     return outcomes
 

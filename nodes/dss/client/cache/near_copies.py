@@ -24,7 +24,7 @@ from dss.base.limits import CACHE_NEAR_KEYS_MAX
 from dss.client.cache.values import value_of
 from dss.client.clock import clock_s
 
-MUTABLE: Final = object()
+MUTABLE: Final = sentinel("MUTABLE")
 """A placeholder for a locally cached value that is mutable, such as a list. Readers cannot share a
 mutable object, so the value is decoded again on every read.
 """

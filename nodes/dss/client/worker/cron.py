@@ -15,6 +15,8 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo
 
+lazy from cronsim import CronSim, CronSimError
+
 from dss.base.cron_steps import step_problem
 from dss.base.errors import Invalid
 
@@ -38,8 +40,6 @@ class Cron:
     """A cron expression in a time zone. The constructor raises Invalid if either is not valid."""
 
     def __init__(self, expression: str, timezone: str | tzinfo) -> None:
-        from cronsim import CronSimError
-
         self._zone = _zone_of(timezone)
         try:
             if not isinstance(expression, str):
@@ -76,8 +76,6 @@ class Cron:
         return latest_s
 
     def _times(self, start_s: float, *, reverse: bool = False) -> Iterator[float]:
-        from cronsim import CronSim
-
         fields = self._expression.split()
         if len(fields) == 5 and "*" not in (fields[0][0], fields[1][0]):
             start = datetime.fromtimestamp(start_s, self._zone)
@@ -86,8 +84,6 @@ class Cron:
 
     def _clock_times(self, at_s: int, step: int) -> Iterator[float]:
         """Yield the times beyond `at_s` at which the clock shows a match. `step` is 1 or -1."""
-        from cronsim import CronSim
-
         changes = 0
         while changes < CHANGES_MAX:
             offset = self._offset(at_s + step)

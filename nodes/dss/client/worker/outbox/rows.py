@@ -1,8 +1,8 @@
 """The format of an outbox's rows: their ids, and the messages that they hold."""
 
 import re
-import secrets
 import time
+import uuid
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -130,7 +130,7 @@ def now_ms() -> int:
 
 def new_id() -> str:
     """Return an id of 32 hexadecimal digits. It starts with the time, to keep an index dense."""
-    return f"{now_ms():0{_ID_TIME_DIGITS}x}{secrets.token_hex(10)}"
+    return uuid.uuid7().hex
 
 
 def is_row_id(text: object) -> bool:
