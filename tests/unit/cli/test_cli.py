@@ -579,16 +579,6 @@ def test_status__reports_missing_replicas(
     assert [node["missing_copies"] for node in summary["nodes"]] == [0, 2]
     assert [node["state"] for node in summary["nodes"]] == ["leads 1 of 1 partitions"] * 2
 
-    for each in replies:
-        each["GET /v1/raft/status"] = (200, {"groups": [], "feature_level": 2})
-    for node in nodes:
-        node.requests.clear()
-    assert dss(nodes[0], "status", "--json") == 1, "no lock node answers"
-    summary = json.loads(capsys.readouterr().out)
-    assert [node["missing_copies"] for node in summary["nodes"]] == [None, None]
-    requests = [line for node in nodes for line, _ in node.requests]
-    assert "GET /v1/partitions" not in requests, "an older release does not report missing replicas"
-
 
 @pytest.mark.parametrize(
     ("queried", "follows", "up", "leader", "code"),

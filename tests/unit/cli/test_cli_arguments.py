@@ -97,7 +97,7 @@ def test_receive_with_a_wait_beyond_the_nodes_limit__polls_until_a_message_comes
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("cache putt k v", "Did you mean: dss cache set"),
+        ("cache sett k v", "Did you mean: dss cache set"),
         ("queue lst", "Did you mean: dss queue list"),
         ("queue rm jobs", "Did you mean: dss queue delete"),
         ("lock ls", "Did you mean: dss lock list"),

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from dss.base.errors import EXIT_TRY_AGAIN
+from dss.base.levels import BASE_LEVEL
 from dss.cli.common.http import CliError, HttpClient, Problem, Response
 
 STATUS_TIMEOUT_S: Final = 3.0
@@ -74,4 +75,4 @@ class Leaders:
         if response is None:
             return None
         led = [row for row in response.json()["groups"] if row["role"] == "leader"]
-        return {row["group_id"]: row["feature_level"] for row in led}
+        return {row["group_id"]: row.get("feature_level", BASE_LEVEL) for row in led}

@@ -10,6 +10,7 @@ import time
 from typing import Any, Final
 
 from dss.base.errors import EXIT_TRY_AGAIN
+from dss.base.levels import BASE_LEVEL
 from dss.cli.cluster import rebalance
 from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
@@ -143,7 +144,7 @@ def _show(args: argparse.Namespace, view: dict[str, Any]) -> None:
             _state(member),
             member["lag"],
             duration(member["last_contact_ms"]),
-            group["feature_level"],
+            group.get("feature_level", BASE_LEVEL),
             member.get("supports_level"),
             member["incarnation"][:8],
         )

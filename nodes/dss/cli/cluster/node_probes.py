@@ -137,4 +137,4 @@ def _add_state(client: HttpClient, url: str, found: Probe) -> None:
         if (response := client.get_from(url, "/v1/raft/status")) is not None:
             raft = response.json()
             found["groups"] = raft["groups"]
-            found["supports"] = raft["feature_level"]
+            found["supports"] = raft.get("feature_level")

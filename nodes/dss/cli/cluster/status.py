@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
+from dss.base.levels import BASE_LEVEL
 from dss.cli.cluster.availability import assess
 from dss.cli.cluster.cache_homes import check_cache_homes
 from dss.cli.cluster.node_probes import cut_off_from, is_linked, probe_cluster, reported_problems
@@ -240,7 +241,7 @@ def _merge(node: dict[str, Any], probe: dict[str, Any] | None) -> dict[str, Any]
         group for group in groups if group.get("voters") != []
     ]  # skip groups that it has left
     if active:
-        view["feature_level"] = min(group["feature_level"] for group in active)
+        view["feature_level"] = min(group.get("feature_level", BASE_LEVEL) for group in active)
     state = "ready"
     if node["role"] == "lock":
         locks = next((g for g in groups if g["group_id"] == LOCK_GROUP), None)

@@ -1,4 +1,4 @@
-"""How `dss backup` downloads cache values from slow, failing and older nodes."""
+"""How `dss backup` downloads cache values from slow and failing nodes."""
 
 import json
 import time

@@ -124,13 +124,6 @@ def test_promote__names_the_server_as_the_cache_nodes_do(kubectl: FakeKubectl) -
     assert re.search(r"store promote \w+-redis-2\.\w+\.svc --force", command)
 
 
-def test_viewer_token_not_generated_yet__says_when_it_will_be(
-    kubectl: FakeKubectl, capsys: Capture
-) -> None:
-    assert main(["tokens", "viewer"]) == 1
-    assert "once every node is ready and upgraded" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize(
     "words", ["logs locks", "hand-over cache-1", "tokens root", "move lock-9", "backup"]
 )

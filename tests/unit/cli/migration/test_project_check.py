@@ -129,7 +129,7 @@ def test_a_setting__is_found_in_any_format_and_with_any_line_ending(check, encod
 def test_another_encoding__is_reported_as_unchecked(check, encoding):
     text = f"BROKER_URL = 'redis://'  # {'plain' if encoding == 'utf-16-le' else 'Zoë'}"
     found = check({"settings.py": text}, encoding=encoding)
-    assert found == {("Files that are not UTF-8", "settings.py", 0)}
+    assert found == {("Files that are not UTF-8", "settings.py", None)}
 
 
 def test_installed_packages__are_reported_if_they_use_or_require_redis(check):

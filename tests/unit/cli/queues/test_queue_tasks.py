@@ -9,9 +9,10 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import msgspec
 import pytest
 
-from dss.base.task_formats import PREFIX_HEADER, celery_notifications
+from dss.base.task_formats import PREFIX_HEADER, celery_notifications, worker_notifications
 from dss.celery.envelope import Envelope, encode
 from dss.cli.main import main
 from dss.client import Client, Reject, Worker, connect
@@ -108,12 +109,13 @@ def test_celery_result_key__stays_in_the_queues_namespace(prefix, key):
 )
 def test_cancel__retries_the_result_while_the_cache_fails_over(serve, capsys, statuses, warns):
     message = {"id": "0-1", "task": {"framework": "worker", "name": "invoice"}}
+    notifications = msgspec.to_builtins(worker_notifications("shop", "0-1", 0.0))
+    cancelled = {"state": "cancelled", "notifications": notifications}
     replies = [(status, {"code": "error", "detail": "not now"}) for status in statuses]
     node = serve(
         {
             "GET /v1/queues/shop/messages.*": (200, {"items": [message]}),
-            "POST /v1/queues/shop/tasks/cancel": (404, {"code": "unknown_route"}),
-            "POST /v1/queues/shop/withdraw": (200, {}),
+            "POST /v1/queues/shop/tasks/cancel": (200, cancelled),
             "PUT /v1/cache:value.*": lambda _: replies.pop(0),
         }
     )

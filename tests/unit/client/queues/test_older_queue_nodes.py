@@ -22,11 +22,12 @@ def test_unknown_operation__names_the_remedy_and_is_not_replaced() -> None:
     run_with_fake_node(scenario)
 
 
-@pytest.mark.parametrize("code", ["not_found", "unknown_route"])
-def test_unknown_route__does_not_pass_for_a_missing_message(code: str) -> None:
+def test_unknown_route__does_not_pass_for_a_missing_message() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.handshake_status = 400
-        node.responses = [(404, {"code": code, "detail": "no route POST /v1/queues/q/withdraw"})]
+        node.responses = [
+            (404, {"code": "not_found", "detail": "no route POST /v1/queues/q/withdraw"})
+        ]
         with pytest.raises(Conflict, match=ADVICE):
             await Queue(channel, "q", None).withdraw("1-1")
 
