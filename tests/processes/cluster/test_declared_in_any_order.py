@@ -17,7 +17,7 @@ from dss.client import Rate, Worker, connect
 from dss.deploy.resource_specs import DSSQueueSpec
 from dss_operator.clients.node_client import HttpNodeClient
 from dss_operator.resources.queue_settings import declared_settings
-from helpers.in_process.operator.changes import ENFORCING, PARTITIONS
+from helpers.in_process.operator.changes import PARTITIONS
 from helpers.in_process.operator.resources import ResourcesLab
 from helpers.in_process.worker_scenarios import running
 from helpers.processes.operator_nodes import queue_nodes
@@ -159,7 +159,7 @@ class Team:
 def test_generated_order__reaches_the_declared_state_and_is_ready_only_then(seed, url):
     async def scenario():
         async with AsyncExitStack() as stack:
-            lab, nodes = ResourcesLab(image=ENFORCING), HttpNodeClient()
+            lab, nodes = ResourcesLab(), HttpNodeClient()
             stack.push_async_callback(nodes.close)
             host = urlsplit(url).hostname
             lab.nodes.change = lambda method, _, *more: nodes.change(method, host, *more)
