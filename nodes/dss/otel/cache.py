@@ -19,7 +19,7 @@ from dss.otel.spans import Function, Patch, Scope, Wrap, is_enabled, sdk_scope, 
 
 _HIT: Final = "dss.cache.hit"
 _BATCH_SIZE: Final = "db.operation.batch.size"
-_MISS: Final = object()
+_MISS: Final = sentinel("_MISS")
 
 
 def patches() -> Iterator[Patch]:
@@ -32,7 +32,6 @@ def patches() -> Iterator[Patch]:
         "claim": _call("claim", lambda span, entry: span.set_attribute(_HIT, bool(entry.version))),
         "set_many": _call("set_many", lambda span, ok: span.set_attribute(_BATCH_SIZE, len(ok))),
     }
-    # An alias, such as `put`, is traced under the method's name.
     plain = {name: _call(method.__name__) for name, method in spans.public_calls(Cache)}
     for name, wrap in (plain | special).items():
         yield Cache, name, wrap

@@ -32,7 +32,7 @@ each Raft group to elect a leader.
 def list_(args: argparse.Namespace) -> int:
     client = http_client(args)
     view = _view(client)
-    with contextlib.suppress(CliError):  # an older release, or no partition table yet
+    with contextlib.suppress(CliError):  # no partition table yet
         view["queue_nodes"] = client.request("lock", "GET", _QUEUE_PATH).json()["nodes"]
     _show(args, view)
     if _is_interactive() and not args.json and "queue_nodes" in view:
@@ -144,7 +144,7 @@ def _show(args: argparse.Namespace, view: dict[str, Any]) -> None:
             _state(member),
             member["lag"],
             duration(member["last_contact_ms"]),
-            group.get("feature_level", BASE_LEVEL),  # absent in older releases
+            group.get("feature_level", BASE_LEVEL),
             member.get("supports_level"),
             member["incarnation"][:8],
         )

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from dss.cli.common.options import (
-    add_aliases,
     add_command,
     add_counts,
     add_group,
@@ -25,6 +24,7 @@ from dss.server.common.internal_limits import (
     SERVE_MEMORY_MIB,
     SERVE_MEMORY_MIB_MIN,
 )
+lazy from dss.server.config.memory_url import parse_memory_url
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -325,7 +325,6 @@ def _add_members(commands: Commands) -> None:
                 help="show which replicas would move, without changing anything (queue nodes only)",
             )
     add_yes(members.choices["remove"])
-    add_aliases(members)
 
 
 def _add_store(commands: Commands) -> None:
@@ -374,8 +373,6 @@ def _base_port(text: str) -> int:
 
 
 def _memory(text: str) -> str:
-    from dss.server.config.memory_url import parse_memory_url
-
     try:
         parse_memory_url(text)
     except ValueError as error:

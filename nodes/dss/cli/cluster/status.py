@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
-from dss.base.levels import BASE_LEVEL, MISSING_REPLICAS_LEVEL
+from dss.base.levels import BASE_LEVEL
 from dss.cli.cluster.availability import assess
 from dss.cli.cluster.cache_homes import check_cache_homes
 from dss.cli.cluster.node_probes import cut_off_from, is_linked, probe_cluster, reported_problems
@@ -143,15 +143,7 @@ def _leader(locks: Sequence[dict[str, Any]], probes: dict[str, Any]) -> dict[str
 def _collect_partitions(
     client: HttpClient, responding: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Return one entry per partition, preferring the entry reported by the partition's leader.
-
-    Return [] if every responding queue node is too old to report which replicas are missing.
-    """
-    if (
-        max((view["supports_level"] or 0 for view in responding), default=0)
-        < MISSING_REPLICAS_LEVEL
-    ):
-        return []
+    """Return one entry per partition, preferring the entry reported by the partition's leader."""
 
     def fetch(view: dict[str, Any]) -> list[dict[str, Any]]:
         with contextlib.suppress(CliError):

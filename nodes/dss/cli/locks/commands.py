@@ -14,6 +14,7 @@ from dss.cli.common.output import GOOD, PENDING, Output, Styled, duration
 from dss.cli.common.suggestions import command
 from dss.cli.locks.acquisition import Acquisition, close_session, open_session
 from dss.cli.locks.wait_notice import wait_notice
+lazy from dss.cli.locks.run import run_with_lock, unwinding_on_signals
 
 
 def acquire(args: argparse.Namespace) -> int:
@@ -81,8 +82,6 @@ def run(args: argparse.Namespace) -> int:
             "dss lock run demo -- sleep 5",
             exit_code=2,
         )
-    from dss.cli.locks.run import run_with_lock, unwinding_on_signals
-
     with unwinding_on_signals(), sdk_client(args) as client:
         with wait_notice(args):
             handle = client.lock(args.name, ttl=args.ttl, wait=args.wait, shared=args.shared)
@@ -184,16 +183,7 @@ def break_(args: argparse.Namespace) -> int:
     client, path = http_client(args), f"/v1/locks/{segment(args.name)}"
     if args.token:
         body = {"tokens": args.token, "reason": args.reason or ""}
-        try:
-            found = client.request("lock", "POST", f"{path}/break", body).json()
-        except Problem as problem:
-            if problem.code != "feature_level" and problem.status not in (404, 405):
-                raise
-            raise CliError(
-                "nothing was released: --token needs feature level 5. Finish the upgrade, or omit "
-                "--token to release the lock from whichever client holds it",
-                code="feature_level",
-            ) from None
+        found = client.request("lock", "POST", f"{path}/break", body).json()
     else:
         if should_ask(args):
             confirm(f'take lock "{args.name}" from all its holders, which may still be working?')
