@@ -182,8 +182,8 @@ def test_broken_raft_peers__every_start_exits_78_with_one_error_line(
         logs = broken.compose("logs", "--no-color", "--no-log-prefix", "lock-1").stdout
         lines = {line for line in logs.splitlines() if line.strip()}
         assert lines == {
-            "RAFT_PEERS line 1, column 49: expected ',' or '}' after the value of \"port\", "
-            'found the end. Example: RAFT_PEERS=[{"id": "lock-1", "host": "lock-1", '
+            "RAFT_PEERS line 1, column 49: invalid JSON: it ends too early. "
+            'Example: RAFT_PEERS=[{"id": "lock-1", "host": "lock-1", '
             '"port": 8000, "peer_port": 9000}]'
         }
     finally:

@@ -37,7 +37,7 @@ def test_broken_env_file__every_problem_with_its_line() -> None:
     found = [str(problem) for problem in check_env_file(parse_env(text))]
     assert found == [
         '.env: expected NAME=value, found "just words" (.env line 7).',
-        "RAFT_PEERS line 1, column 3: expected a field name in double quotes, found the end "
+        "RAFT_PEERS line 1, column 3: invalid JSON: it ends too early "
         f"(.env line 2). {RAFT_EXAMPLE}",
         "CLUSTER_SECRET is not set: it is required in containers. "
         "Example: CLUSTER_SECRET=the output of: openssl rand -hex 32",

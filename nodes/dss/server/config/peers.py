@@ -4,7 +4,7 @@ import re
 from typing import Any, Final
 
 from dss.base.limits import KIB, NODES_PER_ROLE_MAX
-from dss.server.config.jsonlist import Fault, Fields, ListReader, show
+from dss.server.config.entries import Fault, decode_entries, show
 from dss.server.config.nodes import NodeSpec
 
 PEER_LIST_CHARS_MAX: Final = 64 * KIB
@@ -18,54 +18,33 @@ _HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._:-]{0,251}[A-Za-z0-9
 
 
 def parse_peers(text: str) -> tuple[tuple[NodeSpec, ...], list[Fault]]:
-    """Parse and validate a peer list: a JSON array of node ids and addresses.
-
-    Returns:
-        The nodes whose fields are valid, and the errors with their positions. Parsing stops at the
-        first syntax error, and then no nodes are returned.
-    """
-    reader = _PeerReader(text)
-    if not reader.read(chars_max=PEER_LIST_CHARS_MAX):
-        return (), reader.faults
-    nodes = reader.nodes
-    if len(nodes) > NODES_PER_ROLE_MAX:
-        reader.fault(0, f"expected at most {NODES_PER_ROLE_MAX} nodes, found {len(nodes)}")
-    return tuple(nodes), reader.faults
-
-
-class _PeerReader(ListReader):
-    fields = ("id", "host", "port", "peer_port")
-    noun = "node"
-
-    def __init__(self, text: str) -> None:
-        super().__init__(text)
-        self.nodes: list[NodeSpec] = []
-        self._ids: dict[str, int] = {}
-
-    def accept(self, fields: Fields) -> None:
-        node = NodeSpec(**{name: fields[name][0] for name in self.fields})
-        if node.id in self._ids:
-            self.fault(
-                fields["id"][1], f'the id "{node.id}" appears twice (nodes {self._ids[node.id]} '
-                f"and {len(self.nodes) + 1} of the list)"
-            )  # fmt: skip
+    """Return the nodes of a peer list whose fields are valid, and the errors."""
+    nodes, faults = decode_entries(text, NodeSpec, _field_problem, chars_max=PEER_LIST_CHARS_MAX)
+    ids = set()
+    for node in nodes:
+        if node.id in ids:
+            faults.append(Fault(f'the id "{node.id}" appears twice: expected each node once'))
         elif node.port == node.peer_port:
-            self.fault(
-                fields["peer_port"][1], f'"peer_port" is {node.port}, the same as "port": '
-                "expected a different port"
-            )  # fmt: skip
-        self._ids.setdefault(node.id, len(self.nodes) + 1)
-        self.nodes.append(node)
+            faults.append(
+                Fault(
+                    f'"peer_port" of {node.id} is {node.port}, the same as "port": '
+                    "expected a different port"
+                )
+            )
+        ids.add(node.id)
+    if len(nodes) > NODES_PER_ROLE_MAX:
+        faults.append(Fault(f"expected at most {NODES_PER_ROLE_MAX} nodes, found {len(nodes)}"))
+    return tuple(nodes), faults
 
-    def check(self, name: str, value: Any, at: int) -> None:
-        if name in ("port", "peer_port"):
-            if not isinstance(value, int) or isinstance(value, bool):
-                self.fault(at, f'"{name}" must be a number from 1 to 65535, found {show(value)}')
-            elif not 1 <= value <= 65_535:
-                self.fault(at, f'"{name}" must be from 1 to 65535, found {show(value)}')
-        elif not isinstance(value, str):
-            self.fault(at, f'"{name}" must be a string, found {show(value)}')
-        elif name == "id" and not ID_PATTERN.fullmatch(value):
-            self.fault(at, f'"id" must be {ID_EXPECTED}, found {show(value)}')
-        elif name == "host" and not _HOST_PATTERN.fullmatch(value):
-            self.fault(at, f'"host" must be a host name or an address, found {show(value)}')
+
+def _field_problem(name: str, value: Any) -> str | None:
+    if name in ("port", "peer_port"):
+        if type(value) is not int or not 1 <= value <= 65_535:
+            return f'"{name}" must be a number from 1 to 65535, found {show(value)}'
+    elif not isinstance(value, str):
+        return f'"{name}" must be a string, found {show(value)}'
+    elif name == "id" and not ID_PATTERN.fullmatch(value):
+        return f'"id" must be {ID_EXPECTED}, found {show(value)}'
+    elif name == "host" and not _HOST_PATTERN.fullmatch(value):
+        return f'"host" must be a host name or an address, found {show(value)}'
+    return None

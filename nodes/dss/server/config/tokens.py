@@ -12,7 +12,7 @@ import msgspec
 
 from dss.base.limits import AUTH_TOKENS_MAX
 from dss.server.common.internal_limits import SETTING_FILE_BYTES_MAX
-from dss.server.config.jsonlist import Fault, Fields, ListReader
+from dss.server.config.entries import Fault, decode_entries
 from dss.server.config.nodes import TokenSpec
 from dss.server.config.scopes import Rule, rules_problem
 
@@ -34,64 +34,49 @@ def is_empty_list(text: str) -> bool:
 
 def parse_tokens(text: str) -> tuple[tuple[TokenSpec, ...], list[Fault]]:
     """Return the parsed tokens and any errors. Errors never quote text that could be a token."""
-    reader = _TokenReader(text)
-    if reader.read(chars_max=SETTING_FILE_BYTES_MAX):
-        if not reader.tokens and not reader.faults:
-            reader.fault(
-                0, "the list is empty, so no client could log in: expected at least one token"
-            )
-        if len(reader.tokens) > AUTH_TOKENS_MAX:
-            reader.fault(
-                0, f"expected at most {AUTH_TOKENS_MAX} tokens, found {len(reader.tokens)}"
-            )
-    return tuple(reader.tokens), reader.faults
-
-
-class _TokenReader(ListReader):
-    fields = ("name", "sha256", "role")
-    optional = ("allow", "until", "declared_queues_only")
-    nested = ("allow",)
-    noun = "token"
-    secret = True
-
-    def __init__(self, text: str) -> None:
-        super().__init__(text)
-        self.tokens: list[TokenSpec] = []
-        self._names: set[str] = set()
-        self._name_by_hash: dict[str, str] = {}
-
-    def accept(self, fields: Fields) -> None:
-        token = msgspec.convert({name: value for name, (value, _) in fields.items()}, TokenSpec)
-        other = self._name_by_hash.setdefault(token.sha256, token.name)
-        if token.name in self._names:
-            self.fault(fields["name"][1], f'the name "{token.name}" appears twice')
+    tokens, faults = decode_entries(
+        text, TokenSpec, _field_problem, chars_max=SETTING_FILE_BYTES_MAX
+    )
+    names = set()
+    name_by_hash: dict[str, str] = {}
+    for token in tokens:
+        other = name_by_hash.setdefault(token.sha256, token.name)
+        if token.name in names:
+            faults.append(Fault(f'the name "{token.name}" appears twice'))
         elif other != token.name:
-            self.fault(fields["sha256"][1], f'"{other}" and "{token.name}" have the same token')
-        self._names.add(token.name)
-        self.tokens.append(token)
+            faults.append(Fault(f'"{other}" and "{token.name}" have the same token'))
+        names.add(token.name)
+    if not tokens and not faults:
+        faults.append(
+            Fault("the list is empty, so no client could log in: expected at least one token")
+        )
+    if len(tokens) > AUTH_TOKENS_MAX:
+        faults.append(Fault(f"expected at most {AUTH_TOKENS_MAX} tokens, found {len(tokens)}"))
+    return tuple(tokens), faults
 
-    def check(self, name: str, value: Any, at: int) -> None:
-        if name == "allow":
-            if problem := _allow_problem(value):
-                self.fault(at, f'"allow": {problem}')
-        elif name == "declared_queues_only":
-            if not isinstance(value, bool):
-                self.fault(at, f'"{name}" must be true or false')
-        elif not isinstance(value, str):
-            self.fault(at, f'"{name}" must be a string')
-        elif name == "name" and not _NAME.fullmatch(value):
-            self.fault(at, '"name" must be 1 to 64 characters of a-z, A-Z, 0-9 and . _ -')
-        elif name == "sha256" and not _SHA256.fullmatch(value):
-            # Do not quote the value: the user may have entered the token instead of its hash.
-            self.fault(
-                at,
-                '"sha256" must be the 64 hex digits (lower case) of the token\'s SHA-256, '
-                f"found {len(value)} characters",
-            )
-        elif name == "role" and value not in ROLES:
-            self.fault(at, f'"role" must be {ADMIN}, {CLIENT} or {VIEWER}')
-        elif name == "until" and parse_time(value) is None:
-            self.fault(at, '"until" must be a time with a time zone, such as 2030-01-31T00:00:00Z')
+
+def _field_problem(name: str, value: Any) -> str | None:
+    """Return why a field is invalid, without its value: the user may have entered the token."""
+    if name == "allow":
+        if problem := _allow_problem(value):
+            return f'"allow": {problem}'
+    elif name == "declared_queues_only":
+        if not isinstance(value, bool):
+            return f'"{name}" must be true or false'
+    elif not isinstance(value, str):
+        return f'"{name}" must be a string'
+    elif name == "name" and not _NAME.fullmatch(value):
+        return '"name" must be 1 to 64 characters of a-z, A-Z, 0-9 and . _ -'
+    elif name == "sha256" and not _SHA256.fullmatch(value):
+        return (
+            '"sha256" must be the 64 hex digits (lower case) of the token\'s SHA-256, '
+            f"found {len(value)} characters"
+        )
+    elif name == "role" and value not in ROLES:
+        return f'"role" must be {ADMIN}, {CLIENT} or {VIEWER}'
+    elif name == "until" and parse_time(value) is None:
+        return '"until" must be a time with a time zone, such as 2030-01-31T00:00:00Z'
+    return None
 
 
 def parse_time(text: str) -> datetime | None:
@@ -106,5 +91,5 @@ def parse_time(text: str) -> datetime | None:
 def _allow_problem(value: Any) -> str | None:
     try:
         return rules_problem(msgspec.convert(value, tuple[Rule, ...]))
-    except msgspec.ValidationError, UnicodeEncodeError:
+    except msgspec.ValidationError:
         return 'expected rules such as [{"actions": ["queue.send"], "prefixes": ["team-a/"]}]'

@@ -18,7 +18,7 @@ from dss.server.common.internal_limits import (
     QUEUE_MEMORY_MIB_MAX,
     QUEUE_MEMORY_MIB_MIN,
 )
-from dss.server.config.jsonlist import show
+from dss.server.config.entries import show
 from dss.server.config.memory_url import parse_memory_url
 from dss.server.config.peers import ID_EXPECTED, ID_PATTERN
 

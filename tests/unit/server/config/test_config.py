@@ -32,152 +32,74 @@ BAD_PEERS = [
     ("[]", "RAFT_PEERS is an empty list: expected at least one lock node."),
     (
         "[" + ONE + " " + ONE.replace("lock-1", "lock-2") + "]",
-        "RAFT_PEERS line 1, column 66: expected ',' or ']' after the object, found an object.",
+        "RAFT_PEERS line 1, column 66: invalid JSON: expected ',' or ']'.",
     ),
-    (
-        "[" + ONE,
-        "RAFT_PEERS line 1, column 65: expected ',' or ']' after the object, found the end.",
-    ),
-    (
-        "[" + ONE + ",]",
-        'RAFT_PEERS line 1, column 66: expected an object {…} for a node, found "]".',
-    ),
-    (
-        "[" + ONE + "] x",
-        "RAFT_PEERS line 1, column 67: expected nothing after the closing ']', found \"x\".",
-    ),
+    ("[" + ONE, "RAFT_PEERS line 1, column 65: invalid JSON: it ends too early."),
+    ("[" + ONE + ",]", "RAFT_PEERS line 1, column 66: invalid JSON: trailing comma in array."),
+    ("[" + ONE + "] x", "RAFT_PEERS line 1, column 68: invalid JSON: trailing characters."),
     (
         "[\n  " + ONE + ",\n  {'id': 1}]",
-        'RAFT_PEERS line 3, column 4: expected a field name in double quotes, found "\'".',
+        "RAFT_PEERS line 3, column 4: invalid JSON: object keys must be strings.",
     ),
-    (
-        '[{"id": "lock-1"',
-        "RAFT_PEERS line 1, column 17: expected ',' or '}' after the value of \"id\", "
-        "found the end.",
-    ),
-    (
-        '[{"id" "lock-1"}]',
-        "RAFT_PEERS line 1, column 8: expected ':' after the field name \"id\", found a string.",
-    ),
-    (
-        '[{"id": }]',
-        'RAFT_PEERS line 1, column 9: expected a value for "id", found "}".',
-    ),
-    (
-        '[{"id": NaN}]',
-        'RAFT_PEERS line 1, column 9: expected a value for "id", found "NaN".',
-    ),
-    (
-        '[{"id": tru}]',
-        'RAFT_PEERS line 1, column 9: expected a value for "id", found "tru".',
-    ),
-    (
-        '[{"id": "lock-1',
-        "RAFT_PEERS line 1, column 9: the string that starts here has no closing '\"'.",
-    ),
-    (
-        '[{"id": "lock\n-1"}]',
-        "RAFT_PEERS line 1, column 14: a string has a line break or a control character.",
-    ),
-    (
-        '[{"id": "lock\\q"}]',
-        "RAFT_PEERS line 1, column 14: a string has an invalid escape after '\\'.",
-    ),
-    (
-        '[{"id": ["lock-1"]}]',
-        'RAFT_PEERS line 1, column 9: expected a value for "id" (a string or a number), '
-        "found an array.",
-    ),
-    (
-        "lock-1:8000",
-        "RAFT_PEERS line 1, column 1: expected a JSON array of nodes, starting with '[', "
-        'found "lock-1".',
-    ),
-    (
-        ONE,
-        "RAFT_PEERS line 1, column 1: expected a JSON array of nodes, starting with '[', "
-        "found an object.",
-    ),
+    ('[{"id": NaN}]', "RAFT_PEERS line 1, column 9: invalid JSON: invalid character."),
+    (one(id=["lock-1"]), 'RAFT_PEERS: entry 1: "id" must be a string, found an array.'),
+    ("lock-1:8000", "RAFT_PEERS line 1, column 1: invalid JSON: invalid character."),
+    (ONE, "RAFT_PEERS is not a JSON array of objects: Expected `array`, got `object`."),
     (
         '["lock-1"]',
-        "RAFT_PEERS line 1, column 2: expected an object {…} for a node, found a string.",
+        "RAFT_PEERS is not a JSON array of objects: Expected `object`, got `str` - at `$[0]`.",
     ),
     (
         '[{"id": "lock-1", "host": "h"}]',
-        'RAFT_PEERS line 1, column 2: the object lacks "port", "peer_port".',
+        'RAFT_PEERS: entry 1: the object lacks "port", "peer_port".',
     ),
-    (
-        one(weight=3),
-        'RAFT_PEERS line 1, column 65: unknown field "weight": expected id, host, port, peer_port.',
-    ),
+    (one(weight=3), "RAFT_PEERS: entry 1: field 5 is unknown: expected id, host, port, peer_port."),
     (
         '[{"id": "lock-1", "id": "lock-2", "host": "h", "port": 1, "peer_port": 2}]',
-        'RAFT_PEERS line 1, column 19: the field "id" appears twice in the object.',
+        "RAFT_PEERS: an object has the same field twice: expected each field once.",
     ),
     (
         one(port="8000"),
-        'RAFT_PEERS line 1, column 40: "port" must be a number from 1 to 65535, found "8000".',
+        'RAFT_PEERS: entry 1: "port" must be a number from 1 to 65535, found "8000".',
     ),
-    (
-        one(port=True),
-        'RAFT_PEERS line 1, column 40: "port" must be a number from 1 to 65535, found true.',
-    ),
-    (
-        one(port=80.5),
-        'RAFT_PEERS line 1, column 40: "port" must be a number from 1 to 65535, found 80.5.',
-    ),
-    (
-        one(port=0),
-        'RAFT_PEERS line 1, column 40: "port" must be from 1 to 65535, found 0.',
-    ),
+    (one(port=True), 'RAFT_PEERS: entry 1: "port" must be a number from 1 to 65535, found true.'),
+    (one(port=80.5), 'RAFT_PEERS: entry 1: "port" must be a number from 1 to 65535, found 80.5.'),
+    (one(port=0), 'RAFT_PEERS: entry 1: "port" must be a number from 1 to 65535, found 0.'),
     (
         one(peer_port=70000),
-        'RAFT_PEERS line 1, column 59: "peer_port" must be from 1 to 65535, found 70000.',
+        'RAFT_PEERS: entry 1: "peer_port" must be a number from 1 to 65535, found 70000.',
     ),
     (
         one(peer_port=8000),
-        'RAFT_PEERS line 1, column 59: "peer_port" is 8000, the same as "port": '
-        "expected a different port.",
+        'RAFT_PEERS: "peer_port" of lock-1 is 8000, the same as "port": expected a different port.',
     ),
-    (
-        one(id=7),
-        'RAFT_PEERS line 1, column 9: "id" must be a string, found 7.',
-    ),
+    (one(id=7), 'RAFT_PEERS: entry 1: "id" must be a string, found 7.'),
     (
         one(id="Lock_1"),
-        "RAFT_PEERS line 1, column 9: \"id\" must be 1 to 63 characters of a-z, 0-9 and '-', "
-        'like lock-1, found "Lock_1".',
+        "RAFT_PEERS: entry 1: \"id\" must be 1 to 63 characters of a-z, 0-9 and '-', like "
+        'lock-1, found "Lock_1".',
     ),
     (
         one(host="http://lock-1"),
-        'RAFT_PEERS line 1, column 27: "host" must be a host name or an address, '
-        'found "http://lock-1".',
+        'RAFT_PEERS: entry 1: "host" must be a host name or an address, found "http://lock-1".',
     ),
-    (
-        f"[{ONE}, {ONE}]",
-        'RAFT_PEERS line 1, column 74: the id "lock-1" appears twice (nodes 1 and 2 of the list).',
-    ),
-    (
-        json.dumps(peers("lock", 11)),
-        "RAFT_PEERS line 1, column 1: expected at most 9 nodes, found 11.",
-    ),
-    (
-        "[" + " " * 65_536 + "]",
-        "RAFT_PEERS line 1, column 1: expected at most 65536 characters, found 65538.",
-    ),
+    (f"[{ONE}, {ONE}]", 'RAFT_PEERS: the id "lock-1" appears twice: expected each node once.'),
+    (json.dumps(peers("lock", 11)), "RAFT_PEERS: expected at most 9 nodes, found 11."),
+    ("[" + " " * 65_536 + "]", "RAFT_PEERS: expected at most 65536 characters, found 65538."),
     (
         '[{"id": ' + "9" * 5_000 + "}]",
-        'RAFT_PEERS line 1, column 9: expected a value for "id", found a number that is too long.',
+        "RAFT_PEERS is not a JSON array of objects: Integer value out of range - at `$[0][...]`.",
     ),
     (
         "[" * 50_000,
-        "RAFT_PEERS line 1, column 2: expected an object {…} for a node, found an array.",
+        "RAFT_PEERS is not a JSON array of objects: Expected `object`, got `array` - at `$[0]`.",
     ),
+    ('["\udcff"]', "RAFT_PEERS: expected UTF-8 text."),
 ]
 
 
 @pytest.mark.parametrize(("value", "line"), BAD_PEERS, ids=range(len(BAD_PEERS)))
-def test_bad_raft_peers__one_line_with_position_expectation_and_example(
+def test_bad_raft_peers__one_line_with_the_mistake_and_an_example(
     value: str | None, line: str
 ) -> None:
     assert report(check(good(RAFT_PEERS=value))) == f"{line} {RAFT_EXAMPLE}"
@@ -264,7 +186,7 @@ BAD_VALUES = [
      '"TRACE". Example: LOG_LEVEL=info'),
     ({"LOG_FORMAT": "xml"}, 'LOG_FORMAT: expected one of text, json, found "xml". '
      "Example: LOG_FORMAT=json"),
-    ({"AUTH_TOKENS": "[]"}, "AUTH_TOKENS line 1, column 1: the list is empty, so no client could "
+    ({"AUTH_TOKENS": "[]"}, "AUTH_TOKENS: the list is empty, so no client could "
      "log in: expected at least one token. " + TOKENS_EXAMPLE),
     ({"ALLOWED_HOSTS": "a.example, http://b.example"}, "ALLOWED_HOSTS: expected host names without "
      'a port, separated by commas, or *, found "http://b.example". '
@@ -351,7 +273,7 @@ def test_value_from_file__read_and_named_in_problems(tmp_path: Path) -> None:
     assert len(load_node_config(environ).raft_peers) == 1
     file.write_text("[\n  {]")
     assert report(check(environ)) == (
-        'RAFT_PEERS line 2, column 4: expected a field name in double quotes, found "]" '
+        "RAFT_PEERS line 2, column 4: invalid JSON: object keys must be strings "
         f"(file {file}). {RAFT_EXAMPLE}"
     )
     file.write_text("\n")

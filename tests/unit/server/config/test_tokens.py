@@ -46,46 +46,42 @@ def test_scope_and_expiry__are_parsed() -> None:
 
 
 BAD = [
-    (json.dumps([entry(allow=[])]), 1, None, '"allow": expected at least one rule'),
-    (json.dumps([entry(allow=None)]), 1, None, '"allow": expected rules such as'),
-    (scoped(prefix="a/"), 1, None, '"allow": expected rules such as'),
-    (scoped(prefixes="a/"), 1, None, '"allow": expected rules such as'),
-    (scoped(prefixes=[]), 1, None, '"allow": rule 2 has no prefix'),
-    (scoped(prefixes=["a/*"]), 1, None, '"allow": rule 2 has a prefix that ends in "*"'),
-    (scoped(prefixes=["\0tag:"]), 1, None, '"allow": rule 2 has a prefix that is not printable'),
-    (scoped(prefixes=["\ud800"]), 1, None, '"allow": '),
-    (scoped(prefixes=32 * ["a"]), 1, None, '"allow": expected at most 32 prefixes'),
-    (scoped(actions=["send"]), 1, None, '"allow": rule 2 has an unknown action'),
-    ('[{"allow": [{"a": 1, "a": 2}]}]', 1, 12, 'expected a value for "allow", found a field twice'),
-    ('[{"allow":\n [{"a" 1}]}]', 2, 8, 'expected a value for "allow", found invalid JSON'),
-    ('[{"allow": ' + 60_000 * "[", 1, None, 'expected a value for "allow", found '),
-    (json.dumps([entry(until="2030-01-01T00:00:00")]), 1, None, '"until" must be a time with'),
-    (json.dumps([entry(until=1893456000)]), 1, None, '"until" must be a string'),
-    (f"[{json.dumps(entry())},\n]", 2, 1, 'expected an object {…} for a token, found "]"'),
-    ("// ops\n[]", 1, 1, "expected a JSON array of tokens, starting with '[', found a comment"),
-    ("{}", 1, 1, "expected a JSON array of tokens, starting with '[', found an object"),
-    ("[]", 1, 1, "the list is empty, so no client could log in: expected at least one token"),
-    (json.dumps([entry(role="root")]), 1, None, '"role" must be admin, client or viewer'),
-    (json.dumps([entry(name="")]), 1, None, '"name" must be 1 to 64 characters'),
-    (json.dumps([entry(sha256=7)]), 1, None, '"sha256" must be a string'),
-    (json.dumps([entry(sha256=DIGEST.upper())]), 1, None, '"sha256" must be the 64 hex digits'),
-    (json.dumps([{"name": "a", "sha256": DIGEST}]), 1, 2, 'the object lacks "role"'),
-    (json.dumps([entry(token="x")]), 1, None, 'unknown field "token": expected name, sha256, role'),
-    (json.dumps([entry(), entry(sha256="0" * 64)]), 1, None, 'the name "ops" appears twice'),
-    (json.dumps([entry(), entry(name="b")]), 1, None, '"ops" and "b" have the same token'),
-    ('[\n  {"name": "a" "role": 1}]', 2, 16, "expected ',' or '}' after the value of \"name\""),
-    ('[\n {"name": hunter2}]', 2, 11, 'expected a value for "name", found something else'),
+    (json.dumps([entry(allow=[])]), '"allow": expected at least one rule'),
+    (json.dumps([entry(allow=None)]), '"allow": expected rules such as'),
+    (scoped(prefix="a/"), '"allow": expected rules such as'),
+    (scoped(prefixes="a/"), '"allow": expected rules such as'),
+    (scoped(prefixes=[]), '"allow": rule 2 has no prefix'),
+    (scoped(prefixes=["a/*"]), '"allow": rule 2 has a prefix that ends in "*"'),
+    (scoped(prefixes=["\0tag:"]), '"allow": rule 2 has a prefix that is not printable'),
+    (scoped(prefixes=["\ud800"]), "invalid JSON"),
+    (scoped(prefixes=32 * ["a"]), '"allow": expected at most 32 prefixes'),
+    (scoped(actions=["send"]), '"allow": rule 2 has an unknown action'),
+    ('[{"allow": [{"a": 1, "a": 2}]}]', "the same field twice"),
+    ('[{"allow":\n [{"a" 1}]}]', "line 2, column 8: invalid JSON: expected ':'"),
+    ('[{"allow": ' + 60_000 * "[", "too much nesting"),
+    (json.dumps([entry(until="2030-01-01T00:00:00")]), '"until" must be a time with'),
+    (json.dumps([entry(until=1893456000)]), '"until" must be a string'),
+    (f"[{json.dumps(entry())},\n]", "line 2, column 1: invalid JSON: trailing comma"),
+    ("// ops\n[]", "line 1, column 1: invalid JSON"),
+    ("{}", "is not a JSON array of objects"),
+    ("[]", "the list is empty, so no client could log in: expected at least one token"),
+    (json.dumps([entry(role="root")]), '"role" must be admin, client or viewer'),
+    (json.dumps([entry(name="")]), '"name" must be 1 to 64 characters'),
+    (json.dumps([entry(sha256=7)]), '"sha256" must be a string'),
+    (json.dumps([entry(sha256=DIGEST.upper())]), '"sha256" must be the 64 hex digits'),
+    (json.dumps([{"name": "a", "sha256": DIGEST}]), 'entry 1: the object lacks "role"'),
+    (json.dumps([entry(token="x")]), "field 4 is unknown: expected name, sha256, role"),
+    (json.dumps([entry(), entry(sha256="0" * 64)]), 'the name "ops" appears twice'),
+    (json.dumps([entry(), entry(name="b")]), '"ops" and "b" have the same token'),
+    ('[\n  {"name": "a" "role": 1}]', "line 2, column 16: invalid JSON: expected ',' or '}'"),
+    ('[\n {"name": hunter2}]', "line 2, column 11: invalid JSON"),
 ]
 
 
-@pytest.mark.parametrize(("text", "line", "column", "message"), BAD, ids=range(len(BAD)))
-def test_bad_list__one_error_with_its_position(
-    text: str, line: int, column: int | None, message: str
-) -> None:
-    _, [fault] = parse_tokens(text)
-    assert fault.message.startswith(message)
-    assert fault.line == line
-    assert column is None or fault.column == column
+@pytest.mark.parametrize(("text", "message"), BAD, ids=range(len(BAD)))
+def test_bad_list__one_error_that_names_the_mistake(text: str, message: str) -> None:
+    [problem] = check(good(AUTH_TOKENS=text))
+    assert message in str(problem)
 
 
 def test_token_in_the_wrong_place__never_shown() -> None:
@@ -95,6 +91,10 @@ def test_token_in_the_wrong_place__never_shown() -> None:
         json.dumps([entry(role=secret)]),
         json.dumps([entry(name=secret + "!")]),
         f'[{{"sha256": {secret}}}]',
+        json.dumps([entry(**{secret: "admin"})]),
+        json.dumps([entry(allow=[{secret: []}])]),
+        f'[{{"{secret}": 1, "{secret}": 2}}]',
+        json.dumps([secret]),
         f"[{secret}]",
         secret,
     ):
