@@ -1,5 +1,5 @@
 # Entry points for users and developers. CI (.ci/run) runs the same targets.
-# Requires only make and Python 3.11 or newer; everything else is installed into .venv.
+# Requires only make and Python 3.15 or newer; everything else is installed into .venv.
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -16,10 +16,10 @@ PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 WITH_BIN := PATH="$(abspath $(BIN)):$$PATH"
 PARALLEL := -n $(JOBS) --dist loadgroup
 DURATIONS = --record-durations=build/durations/$@.tsv
-OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest or celery_suites or limits_suite or apps
+OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or celery_suites or limits_suite or apps
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak counts bench bench-apps bench-locks bench-queues bench-cache bench-load bench-publish e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak counts bench bench-apps bench-locks bench-queues bench-cache bench-load bench-publish e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "First steps:"
@@ -32,11 +32,10 @@ help:
 	@echo
 	@echo "More tests:"
 	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
-	@echo "make test-lowest   a cluster, the SDK and the CLI with the oldest dependencies allowed"
 	@echo "make test-celery   the integration tests of Celery and kombu, on DSS; needs redis-server"
 	@echo "make test-limits   the tests of the limits library, on DSS"
 	@echo "make test-apps     four real applications with the manual's settings; needs PostgreSQL"
-	@echo "make test-all      test, test-slow, test-lowest, sim, faults and fuzz"
+	@echo "make test-all      test, test-slow, sim, faults and fuzz"
 	@echo
 	@echo "Simulation and faults:"
 	@echo "make sim           run the deterministic simulation with many seeds"
@@ -95,10 +94,6 @@ test: $(VENV)/.installed-dev
 test-slow: $(VENV)/.installed-dev
 	$(PYTEST) $(PARALLEL) -m "slow and not ($(OWN_TARGET))" $(DURATIONS) $(ARGS)
 
-# Installs into a temporary environment, so it needs the package index.
-test-lowest: $(VENV)/.installed-dev
-	$(PYTEST) -m lowest -s tests/processes/local/test_lowest_versions.py $(ARGS)
-
 # Downloads the source packages of Celery and kombu, so it needs the package index.
 test-celery: $(VENV)/.installed-dev
 	$(PYTEST) -m celery_suites -s tests/processes/celery/test_celery_suites.py $(ARGS)
@@ -114,7 +109,7 @@ test-apps: $(VENV)/.installed-dev
 # The suites run one after another, because the fault tests measure time. All of them run,
 # even if one fails.
 test-all:
-	$(MAKE) -j1 --keep-going test test-slow test-lowest sim faults fuzz ARGS=
+	$(MAKE) -j1 --keep-going test test-slow sim faults fuzz ARGS=
 
 # FUZZ_CASES (20000) and FUZZ_SEED (1) may be set in the environment.
 fuzz: $(VENV)/.installed-dev
@@ -258,13 +253,13 @@ clean:
 # tools/install.py does nothing if everything is installed, and repairs an interrupted installation.
 # It runs with the first Python that is new enough, falling back to the one in $(VENV).
 define INSTALL
-@py=; for candidate in $(PYTHON) python3.15 python3.14 python3.13 python3.12 python3.11 $(BIN)/python; do \
-  if "$$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; \
+@py=; for candidate in $(PYTHON) python3.15 $(BIN)/python; do \
+  if "$$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; \
   then py=$$candidate; break; fi; \
 done; \
 if [ -z "$$py" ]; then \
   found=$$($(PYTHON) --version 2>/dev/null || echo none); \
-  echo "DSS needs Python 3.11 or newer; found: $$found. Install one, then: make up PYTHON=/path/to/python3" >&2; \
+  echo "DSS needs Python 3.15 or newer; found: $$found. Install one, then: make up PYTHON=/path/to/python3" >&2; \
   exit 1; fi; \
 "$$py" tools/install.py $(VENV)
 endef

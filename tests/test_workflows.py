@@ -105,15 +105,13 @@ def test_release__waits_for_the_nightly_suites():
     assert jobs[jobs["build"]["needs"]]["uses"] == "./.github/workflows/nightly.yml"
 
 
-def test_supported_pythons__all_run_nightly_and_the_extremes_on_every_change():
-    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
-    supported = re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))
-
-    def pythons(name, job):
-        return {row["python"] for row in matrix_of(workflow(name)["jobs"][job])}
-
-    assert pythons("nightly", "suite") == set(supported)
-    assert pythons("test", "linux") == {supported[0], supported[-1]}
+def test_workflows_and_images__use_the_required_python():
+    version = (ROOT / ".python-version").read_text().strip()
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert project["requires-python"] == f">={version}"
+    files = [*ROOT.glob(".github/workflows/*.yml"), *ROOT.glob("docker/*.Dockerfile")]
+    text = "".join(file.read_text() for file in files)
+    assert set(re.findall(r'python(?:-version)?: ?"?([\d.]+)', text)) == {version}
 
 
 def outcomes(folder, *options, **variables):

@@ -8,6 +8,7 @@ loss):
   hash of the installation's inputs, such as pyproject.toml. A changed hash triggers a reinstall.
 * A package is partially installed if its RECORD is missing, or lists a file that is missing or has
   the wrong size. Its metadata is deleted, so that pip reinstalls it.
+* An environment whose Python is broken or too old is created again.
 * A lock on pyproject.toml allows one installation at a time. pip inherits the lock, and keeps it if
   this script is killed.
 
@@ -25,6 +26,7 @@ import select
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 from collections.abc import Iterator
@@ -32,10 +34,10 @@ from pathlib import Path
 from typing import IO
 
 ROOT = Path(__file__).resolve().parent.parent
+PYTHON_MIN = (3, 15)
+"""The Makefile runs this script only with such a Python."""
 METADATA_FILES = ("pyproject.toml", "nodes/dss/__init__.py")
 """The files that define the package's metadata. The second one has the version."""
-FORMER_NAME = "dss"
-"""The distribution's previous name, which belongs to another project on PyPI."""
 BASE = "base"
 """The pseudo-extra that stands for the package and its required dependencies, which every
 installation includes. Like each real extra, it has an `.installed-NAME` marker file.
@@ -85,9 +87,10 @@ class Venv:
         self.python = path / "bin/python"
 
     def version(self) -> str:
-        """Return the environment's Python version, such as "3.12", or "" if it is broken.
+        """Return the environment's Python version, such as "3.15", or "" if it is unusable.
 
-        An environment without pyvenv.cfg counts as broken, since its pip would install system-wide.
+        An environment without pyvenv.cfg is unusable, since its pip would install system-wide. So
+        is one whose Python is too old.
         """
         program = "import sys; print(sys.prefix); print('%d.%d' % sys.version_info[:2])"
         try:
@@ -95,10 +98,11 @@ class Venv:
         except OSError, subprocess.CalledProcessError:
             return ""
         prefix, version = os.fsdecode(result.stdout).splitlines()
-        return version if Path(prefix).resolve() == self.path.resolve() else ""
+        is_supported = tuple(map(int, version.split("."))) >= PYTHON_MIN
+        return version if is_supported and Path(prefix).resolve() == self.path.resolve() else ""
 
     def fingerprint(self) -> str:
-        """Return a hash that changes when a reinstall is needed, or "" if the venv is broken.
+        """Return a hash that changes when a reinstall is needed, or "" if the venv is unusable.
 
         The hash covers the Python version, the metadata and, for a read-only checkout, the code.
         """
@@ -126,20 +130,15 @@ class Venv:
             for info in site.glob("*.dist-info"):
                 if not is_complete(info):
                     remove(info)
-            if not self.has_former_name():  # otherwise `pip uninstall` removes them
-                for leftover in site.glob(f"__editable__*{FORMER_NAME}[-_]0*"):
-                    remove(leftover)
         version = self.version()
         if not version:
             for link in self.path.glob("bin/python*"):
                 remove(link)
+            # The packages of another Python would only take up space.
+            for library in self.path.glob("lib/python*"):
+                if library.name != f"python{sysconfig.get_python_version()}":
+                    remove(library)
         return any(self.path.glob(f"lib/python{version}/site-packages/pip-*.dist-info"))
-
-    def has_former_name(self) -> bool:
-        """Return True if this project is installed under its previous distribution name."""
-        found = self.path.glob(f"lib/python*/site-packages/{FORMER_NAME}-*.dist-info")
-        return any("dss.cli.main" in (info / "entry_points.txt").read_text()
-                   for info in found if (info / "entry_points.txt").is_file())  # fmt: skip
 
 
 def is_complete(info: Path) -> bool:
@@ -220,9 +219,6 @@ def install(venv: Venv, extras: list[str], lock: IO[bytes], progress: Progress) 
                 "On Debian and Ubuntu: sudo apt install python3-venv"
             )
         run([base_python(venv), "-m", "venv", str(venv.path)], lock, progress)
-    pip = [str(venv.python), "-m", "pip"]
-    if venv.has_former_name():
-        run([*pip, "uninstall", "-y", FORMER_NAME], lock, progress)
     with tempfile.TemporaryDirectory() as folder:
         arguments, directory = install_source(Path(folder))
         target = f"{directory}[{','.join(extras)}]" if extras else str(directory)
@@ -230,7 +226,7 @@ def install(venv: Venv, extras: list[str], lock: IO[bytes], progress: Progress) 
             # Most modules of the development tools are never imported, and compiling them all
             # delays the first test run. Python compiles the others on first use.
             arguments.insert(0, "--no-compile")
-        run([*pip, "install", *arguments, target], lock, progress)
+        run([str(venv.python), "-m", "pip", "install", *arguments, target], lock, progress)
     fingerprint = venv.fingerprint()
     for extra in {*had, BASE, *extras}:
         (venv.path / f".installed-{extra}").write_text(f"{fingerprint}\n")

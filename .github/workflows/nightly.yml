@@ -16,25 +16,23 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {python: "3.11", make: test test-lowest}
-          - {python: "3.12", make: test REDIS_SERVER=valkey-server}
-          - {python: "3.13", make: test REDIS_SERVER=redis-server-7.2}
-          - {python: "3.14", make: test}
-          - {python: "3.15", make: lint docs test}
-          - {python: "3.15", make: test-slow}
-          - {python: "3.11", make: test-slow REDIS_SERVER=redis-server-7.2}
-          - {python: "3.15", make: test-slow REDIS_SERVER=valkey-server ARGS=tests/unit/server/backing_store}
-          - {python: "3.15", make: test-celery test-limits}
-          - {python: "3.13", make: test-apps}
-          - {python: "3.15", make: sim zoo}
-          - {python: "3.15", make: sim-long}
-          - {python: "3.15", make: fuzz e2e-ui}
-          - {python: "3.15", make: faults}
-          - {python: "3.15", make: chaos}
-          - {python: "3.15", make: soak}
+          - make: test REDIS_SERVER=valkey-server
+          - make: test REDIS_SERVER=redis-server-7.2
+          - make: lint docs test
+          - make: test-slow
+          - make: test-slow REDIS_SERVER=redis-server-7.2
+          - make: test-slow REDIS_SERVER=valkey-server ARGS=tests/unit/server/backing_store
+          - make: test-celery test-limits
+          - make: test-apps
+          - make: sim zoo
+          - make: sim-long
+          - make: fuzz e2e-ui
+          - make: faults
+          - make: chaos
+          - make: soak
     runs-on: ubuntu-latest
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged --shm-size 1g # the full-disk tests mount file systems
     timeout-minutes: 240
     steps:

@@ -14,15 +14,9 @@ concurrency:
 
 jobs:
   linux:
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - {python: "3.11", make: test}
-          - {python: "3.15", make: lint test}
     runs-on: ubuntu-latest
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged --shm-size 1g # the full-disk tests mount file systems
     timeout-minutes: 40
     steps:
@@ -31,7 +25,7 @@ jobs:
           fetch-depth: 0 # the upgrade tests run earlier releases
           persist-credentials: false
       - uses: ./.github/actions/install
-      - run: make ${{ matrix.make }}
+      - run: make lint test
       - run: make test-slow ARGS=--shard=smoke
 
   # As on a contributor's laptop, the tests of the other servers are skipped.

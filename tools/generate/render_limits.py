@@ -19,8 +19,8 @@ change the request; after 429 or 503, retry later. A limit is fixed unless the
 [configuration](../configuration.md) has a variable for it. A node [refuses earlier](memory.md)
 if its memory is full.
 
-A JSON request body may be nested about 900 levels deep, or deeper if the nodes run on Python 3.12
-or later. A body that is nested too deeply gets 422.
+A JSON request body may be nested at least 900 levels deep. A body that is nested too deeply
+gets 422.
 """
 
 

@@ -189,16 +189,12 @@ def test_read_only_checkout__the_suggested_command_works(
 
 
 @pytest.mark.faults
-def test_former_name__removed(checkout: Checkout) -> None:
-    """The environment was installed when the distribution was still named `dss`."""
-    project = (checkout.folder / "pyproject.toml").read_text()
-    former = project.replace('name = "dss-sync"', 'name = "dss"')
-    assert former != project
-    (checkout.folder / "pyproject.toml").write_text(former)
-    checkout.finish()
-    assert any(checkout.folder.glob(f"{SITE}/dss-*.dist-info"))
-    (checkout.folder / "pyproject.toml").write_text(project)
-    checkout.finish()
-    assert not any(checkout.folder.glob(f"{SITE}/__editable__*dss[-_]0*"))
-    assert not any(checkout.folder.glob(f"{SITE}/dss-*.dist-info"))
-    assert (checkout.folder / ".venv/bin/dss").exists()
+def test_environment_of_an_older_python__is_created_again(checkout: Checkout) -> None:
+    venv = checkout.folder / ".venv"
+    (venv / "lib/python3.11/site-packages/pip-23.0.dist-info").mkdir(parents=True)
+    (venv / "lib/python3.11/site-packages/pip-23.0.dist-info/RECORD").write_text(".,,\n")
+    (venv / "bin").mkdir()
+    (venv / "bin/python").write_text(f"#!/bin/sh\necho {venv}\necho 3.11\n")
+    (venv / "bin/python").chmod(0o755)
+    assert "✔ installed in " in checkout.finish()
+    assert list(venv.glob("lib/python*/site-packages")) == [checkout.folder / SITE]

@@ -34,7 +34,7 @@ def test_make_targets__exist(command: str) -> None:
 def test_python_too_old__one_clear_line(tmp_path: Path) -> None:
     old = tmp_path / "python3"
     old.write_text(
-        '#!/bin/sh\nif [ "$1" = --version ]; then echo Python 3.9.2; exit 0; fi\nexit 1\n'
+        '#!/bin/sh\nif [ "$1" = --version ]; then echo Python 3.14.2; exit 0; fi\nexit 1\n'
     )
     old.chmod(0o755)
     makefile = str(ROOT / "Makefile")
@@ -52,7 +52,7 @@ def test_python_too_old__one_clear_line(tmp_path: Path) -> None:
         cwd=tmp_path, capture_output=True, text=True, env={"PATH": str(tools)},
     )  # fmt: skip
     assert done.returncode != 0
-    expected = "DSS needs Python 3.11 or newer; found: Python 3.9.2. Install one, then: "
+    expected = "DSS needs Python 3.15 or newer; found: Python 3.14.2. Install one, then: "
     assert done.stderr.splitlines()[0].startswith(expected)
 
 
