@@ -23,9 +23,7 @@ PROCESSES = ROOT / "tests/processes"
 RELEASED = "5f3ce5a"
 WORKERS_MAX = 8
 """Each worker collects all tests and reserves a block of ports, so more workers gain nothing."""
-NEEDS_NETWORK = {
-    "slow", "faults", "lowest", "celery_suites", "limits_suite", "apps", "compose", "kube",
-}  # fmt: skip
+NEEDS_NETWORK = {"slow", "faults", "celery_suites", "limits_suite", "apps", "compose", "kube"}
 """The markers of tests that may reach a package index, a registry or a remote cluster."""
 GC_THRESHOLD = 10_000
 """The allocations between two collections of young objects, as in a node."""

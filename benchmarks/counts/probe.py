@@ -36,8 +36,6 @@ STEP_S = 0.002
 """The pause after each step, so that timers fire between steps as they do on a real clock."""
 STEPS_S = 0.5
 """The most time that all pauses take. A cheap operation has many steps, with shorter pauses."""
-INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
-"""Comprehensions are calls only before Python 3.12."""
 
 Totals = dict[str, Counter[str]]
 
@@ -120,7 +118,7 @@ class Probe:
             if side := self._sides.get(owner.partition("-")[0]):
                 totals[side][ITERATIONS] += usage.iterations
                 for code, count in usage.calls_by_code():
-                    if code.co_filename.startswith(self._package) and code.co_name not in INLINED:
+                    if code.co_filename.startswith(self._package):
                         path = code.co_filename.removeprefix(self._package)
                         totals[side][f"{path}:{code.co_qualname}"] += count
         return totals

@@ -228,7 +228,6 @@ class ClusterReconciler:
         if timeout_s <= 0:
             return self._wake.is_set()
         try:
-            # Python 3.11's wait_for loses a cancellation that coincides with the wake.
             async with asyncio.timeout(timeout_s):
                 await self._wake.wait()
         except TimeoutError:

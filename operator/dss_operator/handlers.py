@@ -41,8 +41,8 @@ class _RetryDelays:
 class _Connection(kopf.ConnectionInfo):
     """Verifies the API server's certificate as kubectl does.
 
-    From Python 3.13, the default context also demands X.509 extensions, such as key identifiers,
-    that the CAs of older Kubernetes clusters lack.
+    Python's default context also demands X.509 extensions, such as key identifiers, that the CAs of
+    older Kubernetes clusters lack.
     """
 
     def as_ssl_context(self) -> ssl.SSLContext:

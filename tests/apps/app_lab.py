@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -46,11 +45,9 @@ class AppLab:
         self.logs = {}
         print(f"\nthe logs are in {folder}")
 
-    def install(self, venv, requirements, python_min):
-        python = sys.executable if sys.version_info >= python_min else shutil.which("python3.14")
-        assert python, "this application needs a newer Python: put python3.14 on the PATH"
+    def install(self, venv, requirements):
         self.env["PATH"] = f"{venv / 'bin'}{os.pathsep}{self.env['PATH']}"
-        self.run(python, "-m", "venv", venv)
+        self.run(sys.executable, "-m", "venv", venv)
         self.run("python", "-m", "pip", "install", "uv")
         self.run("uv", "pip", "install", "--python", venv, *requirements, "--editable", ROOT)
 

@@ -23,6 +23,6 @@ def lab(request, tmp_path):
         made = AppLab(cluster, conninfo_to_dict(dsn), tmp_path)
         stack.callback(made.close)
         venv = request.config.cache.mkdir(request.path.stem)
-        made.install(venv, request.module.REQUIREMENTS, getattr(request.module, "PYTHON_MIN", ()))
+        made.install(venv, request.module.REQUIREMENTS)
         cluster.start()
         yield made

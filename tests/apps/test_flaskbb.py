@@ -7,11 +7,11 @@ from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.apps
 
-REQUIREMENTS = ["flaskbb==2.2.0", "flask-themes2<2", "sqlalchemy<2.1", "gunicorn", "aiosmtpd"]
-PYTHON_MIN = (3, 12)
+REQUIREMENTS = ["flaskbb==3.0.1", "gunicorn", "aiosmtpd"]
 EMAIL = "admin@example.org"
 SITE = """
 SERVER_NAME = "{address}"
+SECRET_KEY = WTF_CSRF_SECRET_KEY = "the secret key of this test forum"
 SQLALCHEMY_DATABASE_URI = "sqlite:///{folder}/forum.sqlite"
 WHOOSHEE_DIR = "{folder}/index"
 MAIL_SERVER, MAIL_PORT = "127.0.0.1", {mail_port}

@@ -10,7 +10,6 @@ from helpers.processes.free_ports import free_port
 pytestmark = pytest.mark.apps
 
 REQUIREMENTS = ["pretalx[postgres]==2026.2.1", "gunicorn", "aiosmtpd"]
-PYTHON_MIN = (3, 13)
 EMAIL, PASSWORD = "chair@conference.test", "green tea"
 WITHOUT_ASSETS = """
 from pretalx_dss import *

@@ -12,7 +12,7 @@ from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.apps
 
-REQUIREMENTS = ["pretix==2026.8.0", "celery==5.6.3", "gunicorn", "aiosmtpd"]
+REQUIREMENTS = ["pretix==2026.10.2", "gunicorn", "aiosmtpd"]
 CUSTOMERS = [f"customer{number}@example.org" for number in range(12)]
 CREATE_EVENT = """
 import datetime, django

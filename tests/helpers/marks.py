@@ -1,4 +1,4 @@
-"""Pytest marks for tests that are slow, or need Linux or a newer Python."""
+"""Pytest marks for tests that are slow, or need Linux."""
 
 import sys
 from collections.abc import Iterable
@@ -25,9 +25,3 @@ def smoke_first(count: int, cases: Iterable[Any]) -> list[Any]:
         pytest.param(case, marks=SLOW_SMOKE if index < count else pytest.mark.slow)
         for index, case in enumerate(cases)
     ]
-
-
-def needs_python(*version: int) -> pytest.MarkDecorator:
-    """Mark a test of a language feature that older Pythons lack."""
-    reason = f"not applicable: needs Python {'.'.join(map(str, version))}"
-    return pytest.mark.skipif(sys.version_info < version, reason=reason)

@@ -2,8 +2,7 @@
 
 Other machines keep counting down a lease while this machine is suspended, so this clock must count
 suspended time too. It uses CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS, and the performance
-counter on Windows. (Before Python 3.13, `time.monotonic` on Windows ticks only every 16 ms. That is
-too coarse for the short leases under which a client caches values in its own memory.)
+counter on Windows.
 """
 
 import time

@@ -14,8 +14,8 @@ PEM_FILE_BYTES_MAX: Final = MIB
 VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
 """How every link verifies a chain: it may end at any trusted CA, even at an intermediate one.
 
-These flags replace Python's defaults, which depend on its version. Strict checking, the default
-since 3.13, rejects some hosted services, whose certificates lack an Authority Key Identifier.
+These flags replace Python's defaults. Its strict checking rejects some hosted services, whose
+certificates lack an Authority Key Identifier.
 """
 _CERTIFICATE: Final = re.compile(
     r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]*)-----END CERTIFICATE-----", re.ASCII

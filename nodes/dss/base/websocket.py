@@ -13,18 +13,11 @@ import base64
 import hashlib
 import struct
 from collections.abc import Callable
-from functools import cache
 from typing import Final
 
+from aiohttp._websocket.helpers import websocket_mask  # implemented in C; not a public API
+
 from dss.base.sockets import SendProgress
-
-try:  # aiohttp's C implementation, which is not a public API
-    from aiohttp._websocket.helpers import websocket_mask
-except ImportError:  # pragma: no cover  # another aiohttp version
-
-    def websocket_mask(mask: bytes, data: bytearray) -> None:
-        xor_by_table(mask, data)
-
 
 TEXT: Final = 0x1
 BINARY: Final = 0x2
@@ -484,17 +477,6 @@ def frame(opcode: int, payload: bytes, mask: bytes | None = None) -> bytes:
     body = bytearray(payload)
     websocket_mask(mask, body)
     return head + mask + body
-
-
-def xor_by_table(mask: bytes, data: bytearray) -> None:
-    """Mask or unmask `data` in place (RFC 6455 §5.3). This is the pure Python fallback."""
-    for offset, key in enumerate(mask):
-        data[offset::4] = data[offset::4].translate(_xor_with(key))
-
-
-@cache
-def _xor_with(key: int) -> bytes:
-    return bytes(byte ^ key for byte in range(256))
 
 
 def _is_utf8(text: bytes) -> bool:

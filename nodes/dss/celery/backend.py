@@ -82,18 +82,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         policy = options.get("retry_policy", {})
         self.retry_policy: dict[str, Any] = {**KeyValueStoreBackend.retry_policy, **policy}
 
-    def _add_global_keyprefix(self) -> None:
-        """Apply `global_keyprefix` in the same way on all versions, so that they share results.
-
-        Before 5.5, Celery appends an underscore even to a prefix that ends with a separator.
-        """
-        options = self.app.conf.get("result_backend_transport_options", {})
-        if prefix := options.get("global_keyprefix"):
-            prefix += "" if prefix[-1] in ":_-." else "_"
-            self.task_keyprefix = prefix + self.task_keyprefix
-            self.group_keyprefix = prefix + self.group_keyprefix
-            self.chord_keyprefix = prefix + self.chord_keyprefix
-
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(
             args, {**(kwargs or {}), "url": self.url, "expires": self.expires}

@@ -1,7 +1,7 @@
-"""Applies three fixes of Celery 5.7 to older versions, which have no hook for them.
+"""Applies three fixes of Celery 5.7 to Celery 5.6, which has no hook for them.
 
-Each fix is installed only if Celery lacks it, and affects only DSS's URLs and messages. In
-addition, the repr of Celery's settings hides DSS's tokens in all versions.
+The fixes affect only DSS's URLs and messages. In addition, the repr of Celery's settings hides
+DSS's tokens in both versions.
 """
 
 from collections.abc import Mapping
@@ -25,11 +25,9 @@ from dss.celery.settings import DRIVER, mask_tokens
 def install() -> None:
     """Install the fixes that this version of Celery needs, once per process."""
     _mask_tokens_in_settings_repr()
-    if not hasattr(utils, "sanitize_url"):
-        _mask_tokens_in_reports()
-    if not hasattr(Consumer, "call_soon_ack"):
-        _acknowledge_immediately()
     if celery.VERSION < (5, 7):
+        _mask_tokens_in_reports()
+        _acknowledge_immediately()
         _fail_rejected_tasks()
 
 

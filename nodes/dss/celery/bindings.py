@@ -74,9 +74,7 @@ class Binding(msgspec.Struct, frozen=True):
     def matches(self, routing_key: str) -> bool:
         """Return True if a message with this routing key goes to the queue."""
         if self.exchange_type == "topic":
-            topic = TopicExchange(None)
-            topic.wildcards = {"*": r"[^.]+", "#": r".*?"}  # In older kombu, * spans several words.
-            pattern = topic.key_to_pattern(self.routing_key)
+            pattern = TopicExchange(None).key_to_pattern(self.routing_key)
             return re.match(pattern, routing_key) is not None
         return self.exchange_type == "fanout" or routing_key == self.routing_key
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import celery
 
-OLDEST: Final = (5, 3)
+OLDEST: Final = (5, 6)
 NEWEST: Final = (5, 7)
 """The newest version of Celery with which DSS is tested."""
 
@@ -64,7 +64,7 @@ BACKPORTED: Final = (
     Internal(_CONSUMER, "call_soon", "acknowledgements in the gevent pool"),
     Internal("celery.app.utils", "maybe_sanitize_url filter_hidden_settings", "token masking"),
 )
-"""What backports.py also replaces before Celery 5.7."""
+"""What backports.py also replaces in Celery 5.6."""
 USED: Final = (
     Internal("celery._state", "_get_active_apps", "broadcasts and merged tasks"),
     Internal("celery.canvas:group", "apply_async", "the dedup_id of a group"),
@@ -84,7 +84,6 @@ USED: Final = (
     Internal("billiard.pool:ApplyResult", "_worker_pid _time_accepted", "time limits"),
     Internal("billiard.pool:ApplyResult", "_soft_timeout _timeout", "time limits"),
 )
-_ADDED_IN: Final = {"wait_for_soft_shutdown": (5, 5), "_pool_map": (5, 5)}
 
 
 def check(*, is_gevent: bool) -> None:
@@ -97,12 +96,12 @@ def check(*, is_gevent: bool) -> None:
 
 
 def _missing(is_gevent: bool) -> Iterator[tuple[str, str]]:
-    version = celery.VERSION[:2]
-    for owner, names, feature in (*REPLACED, *USED, *(BACKPORTED if version < (5, 7) else ())):
+    backported = BACKPORTED if celery.VERSION < (5, 7) else ()
+    for owner, names, feature in (*REPLACED, *USED, *backported):
         if owner != _GEVENT or is_gevent:  # Other pools must not import gevent.
             present = _attributes_of(owner)
             for name in names.split():
-                if name not in present and version >= _ADDED_IN.get(name, version):
+                if name not in present:
                     yield f"{owner}.{name}", feature
 
 

@@ -144,8 +144,7 @@ def _redirect_to_devnull(stream: TextIO) -> None:
 def _configure_encoding() -> None:
     """Configure the standard streams so that --json output stays valid in any locale.
 
-    A character that the output's encoding cannot represent is written as a JSON escape. On Windows,
-    the streams are also switched to UTF-8, because files and pipes default to a legacy code page.
+    A character that the output's encoding cannot represent is written as a JSON escape.
     """
 
     def escaped(error: UnicodeError) -> tuple[str, int]:
@@ -153,10 +152,6 @@ def _configure_encoding() -> None:
         return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
     codecs.register_error("json", escaped)
-    if _WINDOWS and not os.environ.get("PYTHONIOENCODING"):
-        for standard in (sys.stdin, sys.stdout, sys.stderr):
-            if isinstance(standard, io.TextIOWrapper):
-                standard.reconfigure(encoding="utf-8")
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="json")

@@ -52,8 +52,6 @@ _ADVICE: Final = {
 clients, and the replacement for users of the SDK.
 """
 _PROBLEM_MEMBERS: Final = ("type", "title", "status", "detail", "code", "message", "retry_after_ms")
-_DNS_ERROR: Final = getattr(aiohttp, "ClientConnectorDNSError", socket.gaierror)
-"""The exception for a failed DNS lookup. aiohttp has its own class for it only since 3.10.10."""
 
 
 class Closed(DssError):
@@ -167,7 +165,7 @@ def describe_error(error: BaseException) -> str:
     if not isinstance(error, aiohttp.ClientConnectorError):
         return redact(str(error)) or type(error).__name__
     cause = error.os_error
-    if isinstance(cause, socket.gaierror) or isinstance(error, _DNS_ERROR):
+    if isinstance(cause, socket.gaierror) or isinstance(error, aiohttp.ClientConnectorDNSError):
         return f"host {error.host} is not known"
     if isinstance(cause, ConnectionRefusedError):  # on Windows, its errno has another meaning
         return "connection refused"

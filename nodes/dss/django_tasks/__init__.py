@@ -2,9 +2,15 @@
 
     TASKS = {"default": {"BACKEND": "dss.django_tasks.DssBackend"}}
 
-`dss worker dss.django_tasks` runs the tasks. The framework is `django.tasks` from Django 6 on, and
-the package django-tasks before that.
+`dss worker dss.django_tasks` runs the tasks.
 """
+
+from importlib.util import find_spec
+
+if not (find_spec("django") and find_spec("django.tasks")):
+    raise ModuleNotFoundError(
+        "dss.django_tasks needs Django 6 or later: pip install 'django>=6'", name="django.tasks"
+    )
 
 from dss.client_common import celery_scheme
 from dss.django_tasks.backend import DssBackend

@@ -10,6 +10,9 @@ from typing import Any, Final, Self
 import msgspec
 from django.conf import settings as django_settings
 from django.core.exceptions import ImproperlyConfigured
+from django.tasks import base, exceptions, signals
+from django.tasks.backends.base import BaseTaskBackend
+from django.utils.json import normalize_json
 
 from dss.base.errors import DssError, Invalid
 from dss.base.redaction import conceal, scrubbed
@@ -31,7 +34,6 @@ from dss.client.worker.tasks import RetryPolicy
 from dss.client.worker.waiting import Sighting, current_end
 from dss.client_common.task_tracker import BLOCKING_LOOKUP_S
 from dss.django_tasks.discovery import check_discoverable, import_task_modules, imported_task
-from dss.django_tasks.framework import backends, base, exceptions, normalize_json, signals
 from dss.django_tasks.outbox import TaskOutbox, record_of
 from dss.django_tasks.records import Record, RecordStore, Submission
 
@@ -70,7 +72,7 @@ class DssTask(base.Task):  # type: ignore[misc] # Django has no types
         return replace(task, **own) if own else task
 
 
-class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has no types
+class DssBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no types
     """A backend for Django's tasks framework. The manual describes its settings."""
 
     task_class = DssTask

@@ -6,9 +6,8 @@ from importlib import import_module
 from typing import Any
 
 from django.conf import settings
+from django.tasks import base, exceptions
 from django.utils.module_loading import autodiscover_modules
-
-from dss.django_tasks.framework import base, exceptions
 
 
 def import_task_modules(modules: Iterable[str]) -> None:
@@ -42,9 +41,7 @@ def check_discoverable(task: Any) -> None:
     path = task.module_path
     found = imported_task(path)
     if found is None or found.module_path != path:
-        # The backport has another name for the exception.
-        invalid = getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError
-        raise invalid(
+        raise exceptions.InvalidTask(
             f"a worker cannot find this task, because {path} is not the task itself: use @task as "
             "the outermost decorator of a module-level function"
         )

@@ -11,6 +11,8 @@ from typing import Any, Final
 import msgspec
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.tasks import base, signals, task_backends
+from django.utils.json import normalize_json
 
 from dss.base.errors import DssError, Invalid
 from dss.base.task_formats import CANCELLED_REASON, DJANGO_HEADER
@@ -24,7 +26,6 @@ from dss.client.worker.results import Outcome
 from dss.client.worker.tracebacks import format_traceback
 from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
 from dss.django_tasks.discovery import import_task_modules, imported_tasks
-from dss.django_tasks.framework import base, normalize_json, signals, tasks
 from dss.django_tasks.records import Record, Submission
 
 ERRORS_KEPT: Final = 10
@@ -39,7 +40,7 @@ def worker(alias: str = "default") -> Worker:
     Args:
         alias: the key of a `DssBackend` in the TASKS setting.
     """
-    backend = tasks.task_backends[alias]
+    backend = task_backends[alias]
     if not isinstance(backend, DssBackend):
         raise ImproperlyConfigured(
             f'TASKS: set the BACKEND of {alias!r} to "dss.django_tasks.DssBackend"'

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 from django.conf import settings
+from django.tasks import base
 
 from dss.base.errors import DssError, Forbidden
 from dss.base.limits import CACHE_TTL_MS_MAX
@@ -28,7 +29,6 @@ from dss.client.queues.task_status import TaskStatus
 from dss.client.sync import Client
 from dss.client.worker.results import Outcome
 from dss.client.worker.waiting import gone_reason
-from dss.django_tasks.framework import base
 
 PREFIX: Final = "dss/django-tasks/"
 UNFINISHED_TTL_S: Final = 86_400.0

@@ -13,8 +13,7 @@ if TYPE_CHECKING:
     from dss.testing.cluster import Cluster
 
 _AUTOUSE: Final = "dss_autouse"
-_clusters: Final[dict[pytest.Config, Cluster]] = {}
-"""The running clusters. `Config.stash` would break every project that still uses pytest 6."""
+_CLUSTER: Final[pytest.StashKey[Cluster]] = pytest.StashKey()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -47,14 +46,14 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def _cluster_of(config: pytest.Config) -> Cluster:
     """Return this process's cluster, and start it at the first call. Each xdist worker has one."""
-    if config not in _clusters:
+    if _CLUSTER not in config.stash:
         from dss.testing.cluster import Cluster
 
         cluster = Cluster()
         cluster.start()
-        _clusters[config] = cluster
-        config.add_cleanup(lambda: _clusters.pop(config).stop())
-    return _clusters[config]
+        config.stash[_CLUSTER] = cluster
+        config.add_cleanup(cluster.stop)
+    return config.stash[_CLUSTER]
 
 
 class _Autouse:

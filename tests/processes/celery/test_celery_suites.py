@@ -88,7 +88,6 @@ def run_suite(tree, arguments, env, tmp_path):
     # A test that creates an application of its own must not fall back to a default broker.
     env["CELERY_BROKER_URL"] = env["TEST_BROKER"]
     env["PYTHONUNBUFFERED"] = "1"
-    # The other traceback styles call ast.parse, which can crash beside threads in Python 3.11.
     command = [
         sys.executable, "-m", "pytest", "-v", "-ra", "--tb=native", "--show-capture=log",
         "--disable-warnings", *arguments,

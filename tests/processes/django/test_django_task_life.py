@@ -27,7 +27,8 @@ JOBS = """
 import asyncio, subprocess, time
 from django.conf import settings
 from dss.client import report_progress
-from dss.django_tasks.framework import signals, tasks
+from django import tasks
+from django.tasks import signals
 
 script, finished, starts = [], [], []
 
@@ -77,7 +78,7 @@ django.setup()
 from django.conf import settings
 from dss.base.task_formats import worker_result_key
 from dss.django_tasks import worker
-from dss.django_tasks.framework import exceptions
+from django.tasks import exceptions
 from dss.testing import run_until_empty
 from jobs import *
 

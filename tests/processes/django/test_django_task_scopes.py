@@ -28,7 +28,7 @@ TASKS = {"default": {
 }}
 """
 JOBS = """
-from dss.django_tasks.framework import tasks
+from django import tasks
 
 @tasks.task(queue_name="hr/pay", retries=1)
 def pay(amount):

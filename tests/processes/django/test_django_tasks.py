@@ -1,4 +1,4 @@
-"""A Django project with `dss.django_tasks`: on Django 6, or with an older one on the backport."""
+"""A Django project with `dss.django_tasks`."""
 
 import os
 import signal
@@ -8,7 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 from uuid import uuid4
 
-import django
 import pytest
 
 import dss
@@ -36,7 +35,8 @@ TASKS = """
 import pathlib, time
 from django.conf import settings
 from django.db import connection
-from dss.django_tasks.framework import signals, tasks
+from django import tasks
+from django.tasks import signals
 
 def log(line):
     with open("log", "a") as file:
@@ -88,7 +88,8 @@ import django
 
 django.setup()
 from django.utils import timezone
-from dss.django_tasks.framework import exceptions, tasks
+from django import tasks
+from django.tasks import exceptions
 from shop.tasks import add, break_connection, flaky, greet, hang, renamed
 
 def wait(condition):
@@ -99,7 +100,6 @@ def ended(result):
     wait(lambda: result.refresh() or result.is_finished)
     return result
 
-assert tasks.__name__ == sys.argv[1]
 try:
     renamed.enqueue()
 except exceptions.TaskException as error:
@@ -221,9 +221,9 @@ def project(cluster, tmp_path):
 @pytest.mark.smoke
 @pytest.mark.slow
 def test_site__enqueues_tasks_and_reads_their_results(project):
-    python, package = sys.executable, "django.tasks" if django.VERSION >= (6,) else "django_tasks"
+    python = sys.executable
     command = [python, "-m", "dss.cli.main", "worker", "dss.django_tasks"]
-    with subprocess.Popen([python, "-c", SITE, package], stdout=subprocess.PIPE, **project) as site:
+    with subprocess.Popen([python, "-c", SITE], stdout=subprocess.PIPE, **project) as site:
         assert site.stdout.readline() == b"enqueued\n"
         with subprocess.Popen(command, start_new_session=True, **project) as worker:
             try:

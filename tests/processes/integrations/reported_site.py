@@ -114,7 +114,7 @@ def store(engine, failure, **data):
 
 
 def task_backend(alias):
-    return import_module("dss.django_tasks.framework").tasks.task_backends[alias]
+    return import_module("django.tasks").task_backends[alias]
 
 
 def celery_app(failure):

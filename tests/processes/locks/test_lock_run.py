@@ -288,7 +288,7 @@ def test_macos__the_descendants_are_stopped(job, way, code):
 
 
 def test_ctrl_c_ends_a_script__its_step_finishes_handling_it(job):
-    # From Python 3.14 on, a signal that arrives during `print` can wait until the next sleep ends.
+    # A signal that arrives during `print` can wait until the next sleep ends.
     (job.folder / "step.py").write_text(
         "import time\ntry:\n print('ready', flush=True)\n for _ in range(6_000): time.sleep(0.1)\n"
         "except KeyboardInterrupt:\n time.sleep(0.5); print('cleaned')"

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 each_database = pytest.mark.parametrize("backend", ["postgresql", "mysql", "sqlite"])
 
 JOBS = """
-from dss.django_tasks.framework import tasks
+from django import tasks
 
 @tasks.task(queue_name="QUEUE")
 def double(number):
@@ -34,7 +34,8 @@ from django.db import transaction
 from dss.client import Invalid, sync
 from dss.django.outbox import Outbox
 from dss.django_tasks import worker
-from dss.django_tasks.framework import exceptions, tasks
+from django import tasks
+from django.tasks import exceptions
 from dss.testing import run_until_empty
 from jobs import double
 
@@ -68,7 +69,7 @@ def test_enqueue__needs_no_cluster_and_runs_after_the_commit(execute):
     enqueue = """
 call_command("makemigrations", "dss_outbox", check=True, dry_run=True, verbosity=0)
 from django.conf import settings
-settings.SILENCED_SYSTEM_CHECKS = ["dss_outbox.E001"]  # Django 4.2 lacks the option that it needs.
+settings.SILENCED_SYSTEM_CHECKS = ["dss_outbox.E001"]
 call_command("check", databases=["default"], fail_level="ERROR", stdout=sys.stderr)
 with transaction.atomic():
     with suppress(Abort), transaction.atomic():

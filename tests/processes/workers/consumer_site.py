@@ -139,7 +139,7 @@ class DjangoTasks(Native):
         backend = {"BACKEND": "dss.django_tasks.DssBackend", "QUEUES": QUEUES, "OPTIONS": options}
         settings.configure(USE_TZ=True, TASKS={"default": backend})
         django.setup()
-        from dss.django_tasks.framework import tasks
+        from django import tasks
 
         self.task = globals()["job"] = tasks.task(queue_name=QUEUE)(job)
 

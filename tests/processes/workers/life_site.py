@@ -71,7 +71,7 @@ class DjangoTasks:
         backend = {"BACKEND": "dss.django_tasks.DssBackend", "QUEUES": [QUEUE], "OPTIONS": options}
         settings.configure(USE_TZ=True, TASKS={"default": backend})
         django.setup()
-        from dss.django_tasks.framework import tasks
+        from django import tasks
 
         self.task = globals()["job"] = tasks.task(queue_name=QUEUE)(job)
 

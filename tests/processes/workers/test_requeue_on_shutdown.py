@@ -64,7 +64,8 @@ backend = {{"BACKEND": "dss.django_tasks.DssBackend", "QUEUES": [QUEUE], "OPTION
 settings.configure(TASKS={{"default": backend}})
 django.setup()
 from dss.django_tasks import worker
-from dss.django_tasks.framework import signals, tasks
+from django import tasks
+from django.tasks import signals
 
 @tasks.task(queue_name=QUEUE)
 def export(how):

@@ -238,7 +238,7 @@ backend["OPTIONS"] = {"queue_settings": {name: {"fair": True, "max_in_flight": 2
 settings.configure(TASKS={"default": backend})
 django.setup()
 from dss.django_tasks import DssBackend, worker
-from dss.django_tasks.framework import tasks
+from django import tasks
 from dss.testing import run_until_empty
 
 @tasks.task(queue_name=name)

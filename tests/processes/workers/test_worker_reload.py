@@ -45,7 +45,7 @@ TASKS = {"default": {"BACKEND": "dss.django_tasks.DssBackend", "QUEUES": [os.env
 """
 DJANGO_TASK = """
 import os
-from dss.django_tasks.framework import tasks
+from django import tasks
 
 @tasks.task(queue_name=os.environ["NAME"])
 def {}(): ...

@@ -18,8 +18,6 @@ from dss.base.websocket import (
     TEXT,
     WebSocketConnection,
     frame,
-    websocket_mask,
-    xor_by_table,
 )
 
 MASK = b"\x01\x02\x03\x04"
@@ -296,12 +294,3 @@ async def test_lost_connection__over_and_nothing_is_written_any_more() -> None:
     peer.end.close(1001)
     peer.end.abort()
     assert peer.transport.taken() == b""
-
-
-def test_masking__c_and_table_implementations_agree() -> None:
-    for size in range(20):
-        ours = bytearray(range(100, 100 + size))
-        theirs = bytearray(ours)
-        xor_by_table(b"\xff\x00\x55\x12", ours)
-        websocket_mask(b"\xff\x00\x55\x12", theirs)
-        assert ours == theirs

@@ -34,7 +34,7 @@ def test_figure__deviates_beyond_three_percent_and_the_slack(budget, measured, i
 
 
 def test_workload_without_a_budget__is_over_budget():
-    (deviation,) = budgets.deviations(Budgets("3.11", {}), one_figure(5))
+    (deviation,) = budgets.deviations(Budgets("Python 3.15", {}), one_figure(5))
     assert (deviation.is_increase, str(deviation)) == (True, "send, nodes calls: 0 -> 5")
 
 

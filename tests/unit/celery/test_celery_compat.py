@@ -34,7 +34,7 @@ def test_hook_and_class_are_removed__each_is_logged_with_its_feature(monkeypatch
 
 @pytest.mark.parametrize(
     ("version", "warns"),
-    [((5, 2, 7), True), ((5, 3, 0), False), ((5, 7, 9), False), ((5, 8, 0), True)],
+    [((5, 5, 3), True), ((5, 6, 3), False), ((5, 7, 9), False), ((5, 8, 0), True)],
 )
 def test_version__causes_a_warning_unless_it_is_tested(monkeypatch, caplog, version, warns):
     monkeypatch.setattr(celery, "VERSION", version)

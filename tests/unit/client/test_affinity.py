@@ -172,7 +172,7 @@ def run_forking_program(text: str) -> list[str]:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         out, stderr = await asyncio.to_thread(program, FORK + textwrap.dedent(text), *fake.urls)
         output.extend(out.splitlines())
-        # Since 3.12, Python warns about every fork of a process that has threads.
+        # Python warns about every fork of a process that has threads.
         assert [line for line in stderr.splitlines() if "is multi-threaded" not in line] == []
 
     run_with_fake_cluster(scenario)

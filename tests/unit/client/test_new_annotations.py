@@ -1,11 +1,9 @@
-"""Tasks and cached functions whose annotations use the features of newer Pythons."""
+"""Tasks and cached functions whose annotations are deferred, or use recent typing features."""
 
 import subprocess
 import sys
 
 import pytest
-
-from helpers.marks import needs_python
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
@@ -39,7 +37,6 @@ def output_of(tmp_path):
     return run
 
 
-@needs_python(3, 14)
 def test_annotation_imported_for_type_checking__the_task_is_defined_and_sent(output_of):
     output = output_of("""
 def bill(order: Order, copies: int = 1) -> list[Order]: ...
@@ -50,7 +47,6 @@ print(task.body((7,), {"copies": 2}), repr(task))
     assert output.startswith("{'task': 'bill', 'args': [7], 'kwargs': {'copies': 2}} <task")
 
 
-@needs_python(3, 15)
 def test_result_type_is_imported_lazily_in_a_cycle__the_first_call_resolves_it(output_of, tmp_path):
     (tmp_path / "models.py").write_text("import app, msgspec\nclass Item(msgspec.Struct): ...")
     (tmp_path / "main.py").write_text("import models, app\nprint(app.asyncio.run(app.find()))")
@@ -58,7 +54,6 @@ def test_result_type_is_imported_lazily_in_a_cycle__the_first_call_resolves_it(o
     assert output_of(program, "main") == "<class 'models.Item'>\n"
 
 
-@needs_python(3, 15)
 def test_sentinel_in_a_union__the_other_members_are_converted(output_of):
     output = output_of("""
 from datetime import date
@@ -69,7 +64,6 @@ print(sent(remind), sent(remind, date(2030, 1, 2), None))
     assert output == "() (datetime.date(2030, 1, 2), None)\n"
 
 
-@needs_python(3, 12)
 def test_recursive_alias__is_converted(output_of):
     output = output_of("""
 from datetime import date

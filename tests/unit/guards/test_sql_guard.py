@@ -2,7 +2,6 @@
 
 import asyncio
 import sqlite3
-import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from typing import Any
@@ -172,12 +171,9 @@ def accepts_5_and_then_refuses_4(guard: SqlGuard, cursor: Any) -> None:
         guard.check(cursor, "a", 4)
 
 
-@pytest.mark.parametrize("paramstyle", ["named", "numeric"])
-def test_other_parameter_styles__work(paramstyle: str) -> None:
-    if paramstyle == "numeric" and sys.version_info >= (3, 12):
-        pytest.skip("not applicable: sqlite3 takes `:1` for a name since Python 3.12")
+def test_named_parameter_style__works() -> None:
     with closing(sqlite3.connect(":memory:")) as connection:
-        accepts_5_and_then_refuses_4(SqlGuard(paramstyle=paramstyle), connection.cursor())
+        accepts_5_and_then_refuses_4(SqlGuard(paramstyle="named"), connection.cursor())
 
 
 @pytest.mark.slow

@@ -410,7 +410,7 @@ class _HttpsHandler(urllib.request.HTTPSHandler):
     """Loads the system's CAs only for an HTTPS request, because that is slower than a request."""
 
     def __init__(self, context: ssl.SSLContext | None) -> None:
-        super().__init__(context=bundle_context(""))  # With None, Python 3.12 loads the CAs.
+        super().__init__(context=bundle_context(""))  # With None, Python loads the CAs.
         self._trust = context
 
     def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:

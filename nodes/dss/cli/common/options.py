@@ -4,7 +4,7 @@ import argparse
 import difflib
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from dss.base.errors import EXIT_USAGE
@@ -51,15 +51,6 @@ class Parser(argparse.ArgumentParser):
         parsed, unknown = self.parse_known_intermixed_args(words, namespace or argparse.Namespace())
         vars(parsed).update({name: _unmask(value) for name, value in vars(parsed).items()})
         return parsed, _unmask(unknown)
-
-    def _match_arguments_partial(
-        self, actions: Sequence[argparse.Action], arg_strings_pattern: str
-    ) -> list[int]:
-        """Let optional positional arguments follow an option, as Python does from 3.12.7 on."""
-        counts = super()._match_arguments_partial(actions, arg_strings_pattern)
-        while counts and not counts[-1] and arg_strings_pattern.startswith("O", sum(counts)):
-            counts.pop()
-        return counts
 
     def error(self, message: str) -> NoReturn:
         hint = _command_hint(self.prog, message) or f"Try: {self.prog} --help"

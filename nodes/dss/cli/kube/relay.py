@@ -43,8 +43,7 @@ async def _serve(listener: socket.socket, port: int | None, stopped: threading.E
     context = tunnel_context()
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Python 3.11 logs a traceback for a handler that ends with its cancellation.
-        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+        with contextlib.closing(writer), contextlib.suppress(OSError):
             from_node, to_node = await asyncio.open_connection(_HOST, port, ssl=context)
             try:
                 await asyncio.gather(_copy(reader, to_node), _copy(from_node, writer))

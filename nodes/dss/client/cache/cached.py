@@ -271,7 +271,7 @@ class Cached[**P, R]:
     def key(self, *args: Any, **kwargs: Any) -> str:
         """Return the cache key for a call. Arguments that are not in the key may be omitted."""
         given, signature = (*self._receiver, *args), self._signature
-        # Since Python 3.13, `classmethod` does not call `__get__`, so `cls` is not passed here.
+        # `classmethod` does not call `__get__`, so `cls` is not passed here.
         if self._is_class_method and not any(map(inspect.isclass, given[:1])):
             signature = self._bound_signature
         arguments = self._arguments(signature.bind_partial(*given, **kwargs))

@@ -221,5 +221,4 @@ def generic_origin(kind: type) -> type:
 
 def name_of(kind: type) -> str:
     """Return the name by which hints refer to a class."""
-    module = kind.__module__.removesuffix("._local")  # `pathlib._local` in Python 3.13 only
-    return f"{module}:{kind.__qualname__}"
+    return f"{kind.__module__}:{kind.__qualname__}"

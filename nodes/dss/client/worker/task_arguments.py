@@ -1,6 +1,5 @@
 """Checks a task's arguments, and carries them and its result with their annotated types."""
 
-import builtins
 import inspect
 import operator
 from collections.abc import Callable, Mapping, Sequence
@@ -20,7 +19,6 @@ from dss.client.typed_values.conversion import check_type, is_plain_type
 from dss.client.typed_values.reflection import JSON_TYPES, SCALARS, declared_by, has_named_fields
 from dss.client.typed_values.subclasses import narrowed
 
-_SENTINEL: Final = getattr(builtins, "sentinel", ())  # new in Python 3.15
 _ONLY_JSON: Final = codec.Hints(digest="json")
 """What the lack of hints means: text was sent as a str, and not as another member of a union."""
 _PLAIN_JSON: Final = "If the task expects plain JSON, register it with convert=False"
@@ -271,7 +269,7 @@ def _without_sentinels(annotation: Any) -> Any:
     """Turn `int | MISSING` into `int`. A sentinel has no JSON form, so it is never sent."""
     if not isinstance(annotation, UnionType):
         return annotation
-    members = [each for each in get_args(annotation) if not isinstance(each, _SENTINEL)]
+    members = [each for each in get_args(annotation) if not isinstance(each, sentinel)]
     return (
         reduce(operator.or_, members)
         if 0 < len(members) < len(get_args(annotation))

@@ -16,7 +16,7 @@ def check_sqlite(**_: Any) -> list[Any]:
         checks.Error(
             f"A transaction of the database {alias!r} can fail with 'database is locked' while a "
             "worker relays the outbox.",
-            hint='Add "transaction_mode": "IMMEDIATE" to its OPTIONS, which needs Django 5.1. '
+            hint='Add "transaction_mode": "IMMEDIATE" to its OPTIONS. '
             "If no outbox uses this database, add the check to SILENCED_SYSTEM_CHECKS.",
             id="dss_outbox.E001",
         )

@@ -3,22 +3,17 @@
 Start reading at `ports.py`.
 """
 
-from importlib import import_module
 from pathlib import Path
-from typing import Final
 
 from dss.base.errors import ConfigProblem
 from dss.base.redaction import scrubbed
 from dss.server.backing_store.ports import BackingStore, RoleRecord
 from dss.server.backing_store.sqlite.store import SqliteStore
 from dss.server.config.memory_url import SqliteLocation, parse_memory_url
+lazy from dss.server.backing_store.redis.pair.store import PairStore
+lazy from dss.server.backing_store.redis.store import RedisStore
 
 __all__ = ["BackingStore", "StoreChanged", "open_store", "update_credentials"]
-
-REDIS_LIBRARIES_MIN: Final = {"redis": 5, "hiredis": 3}
-"""The major versions that the Redis store needs. The package accepts older ones, so that the client
-installs beside an application's pins. The Redis store is therefore imported only after a check.
-"""
 
 
 class StoreChanged(Exception):
@@ -34,7 +29,7 @@ def open_store(
     A SQLite store keeps a record in the node's `data_dir`, by which it notices an older file.
 
     Raises:
-        ConfigProblem: the URL is invalid, or a library is too old. The message has no password.
+        ConfigProblem: the URL is invalid, or SQLite is too old. The message has no password.
     """
     try:
         place, credentials = parse_memory_url(url)
@@ -45,26 +40,10 @@ def open_store(
         ) from None
     if isinstance(place, SqliteLocation):
         return SqliteStore(place.path, cluster_id, max_mib=place.max_mib, data_dir=data_dir)
-    _check_redis_libraries()
-    from dss.server.backing_store.redis.pair.store import PairStore
-    from dss.server.backing_store.redis.store import RedisStore
-
     if place.is_pair:
         assert roles is not None
         return PairStore(place, credentials, cluster_id, roles)
     return RedisStore(place, credentials, cluster_id)
-
-
-def _check_redis_libraries() -> None:
-    for name, major in REDIS_LIBRARIES_MIN.items():
-        installed = import_module(name).__version__
-        if int(installed.partition(".")[0]) < major:
-            needed = " ".join(f"'{each}>={low}'" for each, low in REDIS_LIBRARIES_MIN.items())
-            raise ConfigProblem(
-                f"MEMORY_URL: the Python package {name} {installed} is too old for a cache node on "
-                f"Redis. Run `pip install {needed}`, give the nodes their own environment, or use "
-                "a sqlite:// URL"
-            )
 
 
 def update_credentials(memory: BackingStore, old: str, new: str) -> bool:
@@ -83,8 +62,6 @@ def update_credentials(memory: BackingStore, old: str, new: str) -> bool:
         raise StoreChanged
     if credentials == known:
         return False
-    from dss.server.backing_store.redis.store import RedisStore
-
     assert isinstance(memory, RedisStore), "only redis URLs have credentials"
     memory.use_credentials(credentials)
     return True

@@ -221,20 +221,3 @@ def test_numbers__are_sent_and_printed_digit_for_digit(
 def test_json_output__has_the_layout_of_the_standard_library(indent: int) -> None:
     value = {"a": [1, 2.5, None, True], "é": {"b": [], "c": {}}, "text": 'a\n"b"\x1b'}
     assert dumps(value, indent) == json.dumps(value, ensure_ascii=False, indent=indent or None)
-
-
-def test_windows__pipes_are_utf8_instead_of_the_code_page(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(setting: Setting) -> None:
-        output = io.BytesIO()
-        with monkeypatch.context() as patched:
-            patched.delenv("PYTHONIOENCODING", raising=False)
-            patched.setattr("dss.cli.main._WINDOWS", True)
-            patched.setattr(sys, "stdout", io.TextIOWrapper(output, "cp1252"))
-            pipe(patched, RECORDS[0].encode(), "cp1252")
-            assert await dss(setting, "send", "names", "-") == 0
-            assert await dss(setting, "peek", "names", "--json") == 0
-            assert "Zoë".encode() in output.getvalue()
-        _, found = await setting.get("names/messages")
-        assert found["items"][0]["body"] == {"to": "Zoë"}
-
-    run_with_queue_servers(scenario)

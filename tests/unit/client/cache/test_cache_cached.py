@@ -25,7 +25,6 @@ from dss.client.cache import cache
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.sync import cache as sync_cache
 from helpers.in_process.cache_client import run_blocking, run_with_cache_clients
-from helpers.marks import needs_python
 
 
 class Row(TypedDict):
@@ -425,7 +424,6 @@ scope()
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@needs_python(3, 14)
 def test_lazy_annotations_and_classmethod__work() -> None:
     done = subprocess.run([sys.executable, "-c", LAZY_ANNOTATIONS], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

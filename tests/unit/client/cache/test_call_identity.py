@@ -1,7 +1,6 @@
 """Calls of a `@cached` function that differ never share a result, although they may share a key."""
 
 import random
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -187,8 +186,8 @@ def test_subclasses_inherit_a_cached_method__each_gets_its_own_result(tmp_path: 
 
         for kind in (Party, Bank, Party, Bank):
             assert [kind().kind(), kind.table()] == [kind.__name__] * 2
-        # Since Python 3.13, `classmethod` does not bind `forget` to the class.
-        assert Bank.table.forget(*[Bank] * (sys.version_info >= (3, 13)))
+        # `classmethod` does not bind `forget` to the class.
+        assert Bank.table.forget(Bank)
 
     run_blocking(tmp_path, scenario)
 

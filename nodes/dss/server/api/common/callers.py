@@ -17,9 +17,9 @@ from dss.server.config.scopes import CACHE_WRITE, Scope
 from dss.server.config.tokens import VIEWER
 from dss.server.core.machine import Result
 
-TOKEN: Final[Any] = web.RequestKey("token", Token) if hasattr(web, "RequestKey") else "token"
+TOKEN: Final = web.RequestKey("token", Token)
 """The key under which an aiohttp request stores the caller's token. The entry is absent if
-authentication is disabled. (aiohttp before 3.14 has no typed keys.)
+authentication is disabled.
 """
 AUDIT_LOG: Final = web.AppKey("audit_log", AuditLog)
 

@@ -15,7 +15,7 @@ from dss.base.names import has_dot_segment, size_if_too_long
 
 _decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
 
-_BODY: Final[Any] = getattr(web, "RequestKey", str)("body")  # new in aiohttp 3.14
+_BODY: Final = web.RequestKey("body", bytes)
 _OnProgress = Callable[[int], Awaitable[None]]
 
 _BYTE_POSITION: Final = re.compile(r" \(byte (\d+)\)$")

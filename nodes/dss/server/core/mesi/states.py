@@ -37,7 +37,7 @@ class State(IntEnum):
 
 
 STABLE_MAX: Final = State.M
-# The transitions use these names, because Python 3.11 needs 100 ns to look up an enum member.
+# The transitions use these names, because a global is faster to look up than an enum member.
 STATES: Final = tuple(State)
 INVALID, SHARED, EXCLUSIVE, MODIFIED, I_S, I_M, S_M = STATES
 

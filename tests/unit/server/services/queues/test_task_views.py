@@ -17,7 +17,7 @@ from dss.server.services.queues.task_views import TaskView, task_of
 JSON, PICKLE = "application/json", "application/x-python-serialize"
 V2 = {"task": "shop.pay", "id": "c1"}
 ZLIB = {"compression": "application/x-gzip"}
-NESTED = b"[" * 500_000 + b"]" * 500_000  # Python 3.14 parses as deeply as its stack allows.
+NESTED = b"[" * 500_000 + b"]" * 500_000  # Python parses as deeply as its stack allows.
 
 
 class FailsIfUnpickled:
