@@ -34,7 +34,7 @@ help:
 	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
 	@echo "make test-celery   the integration tests of Celery and kombu, on DSS; needs redis-server"
 	@echo "make test-limits   the tests of the limits library, on DSS"
-	@echo "make test-apps     four real applications with the manual's settings; needs PostgreSQL"
+	@echo "make test-apps     FlaskBB with the manual's settings"
 	@echo "make test-all      test, test-slow, sim, faults and fuzz"
 	@echo
 	@echo "Simulation and faults:"

@@ -9,7 +9,6 @@ import sys
 from contextlib import contextmanager, suppress
 
 import psutil
-import psycopg
 import requests
 
 from dss.client import sync
@@ -19,7 +18,6 @@ from helpers.waiting import wait_until
 
 PAGE = ROOT / "docs/reference/applications.md"
 TIMEOUT_S = 600
-NO_TELEMETRY = {"DO_NOT_TRACK": "1", "SCARF_ANALYTICS": "false", "OTEL_SDK_DISABLED": "true"}
 
 
 class Browser(requests.Session):
@@ -37,11 +35,11 @@ class Browser(requests.Session):
 
 
 class AppLab:
-    def __init__(self, cluster, database, folder):
-        self.cluster, self.database, self.folder = cluster, database, folder
-        foreign = ("AIRFLOW", "FLASK", "PRETALX", "PRETIX", "CELERY", "DJANGO")
+    def __init__(self, cluster, folder):
+        self.cluster, self.folder = cluster, folder
+        foreign = ("FLASK", "CELERY")
         self.env = {k: v for k, v in environment().items() if not k.startswith(foreign)}
-        self.env |= NO_TELEMETRY | {"DSS_ENDPOINTS": cluster.endpoints()}
+        self.env |= {"DSS_ENDPOINTS": cluster.endpoints()}
         self.logs = {}
         print(f"\nthe logs are in {folder}")
 
@@ -51,10 +49,9 @@ class AppLab:
         self.run("python", "-m", "pip", "install", "uv")
         self.run("uv", "pip", "install", "--python", venv, *requirements, "--editable", ROOT)
 
-    def save_from_manual(self, name, folder="."):
+    def save_from_manual(self, name):
         [text] = [example.text for example in examples(PAGE) if example.file == name]
-        (self.folder / folder).mkdir(exist_ok=True)
-        (self.folder / folder / name).write_text(text)
+        (self.folder / name).write_text(text)
 
     def settings_to_change(self, *targets):
         """Return the topics that the check before a move lists as changes."""
@@ -90,10 +87,6 @@ class AppLab:
 
         print("waiting until", description, flush=True)
         return wait_until(description, check, TIMEOUT_S)
-
-    def query(self, sql):
-        with psycopg.connect(**self.database) as connection:
-            return connection.execute(sql).fetchall()
 
     def stats(self, queue):
         with sync.connect(self.cluster.endpoints()) as client:

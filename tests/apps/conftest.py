@@ -4,23 +4,17 @@ from contextlib import ExitStack
 
 import pytest
 from app_lab import AppLab
-from psycopg.conninfo import conninfo_to_dict
 
 from helpers.processes.dss_up import Cluster
-from helpers.processes.sql_servers import postgres_server
 
 
 @pytest.fixture
 def lab(request, tmp_path):
-    """Install the test module's REQUIREMENTS, and start a cluster and a database."""
+    """Install the test module's REQUIREMENTS, and start a cluster."""
     with ExitStack() as stack:
-        try:
-            dsn = stack.enter_context(postgres_server())
-        except pytest.skip.Exception as reason:
-            pytest.fail(str(reason))
         cluster = Cluster(tmp_path / "cluster")
         stack.callback(cluster.stop)
-        made = AppLab(cluster, conninfo_to_dict(dsn), tmp_path)
+        made = AppLab(cluster, tmp_path)
         stack.callback(made.close)
         venv = request.config.cache.mkdir(request.path.stem)
         made.install(venv, request.module.REQUIREMENTS)

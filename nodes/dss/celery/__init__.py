@@ -58,7 +58,7 @@ Outages:
 Celery's internals:
 
 * `compat.py`: lists and checks the internals that DSS replaces or uses.
-* `backports.py`: applies fixes of Celery 5.7 to Celery 5.6.
+* `settings_repr.py`: hides tokens in the repr of Celery's settings.
 * `at_exit.py`: cleans up at exit, because Celery never closes a producer's pooled connections.
 
 Scheduling and migration:

@@ -28,7 +28,7 @@ from dss.base.limits import (
 from dss.base.names import fitting_key
 from dss.base.redaction import scrubbed
 from dss.base.task_formats import CANCELLED_START
-from dss.celery import backports, ignored_options, worker
+from dss.celery import ignored_options, settings_repr, worker
 from dss.celery.backlog import Backlog
 from dss.celery.chords import Chord
 from dss.celery.outages import BACKOFF, in_main_loop, wait_out, waiter
@@ -72,7 +72,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     @scrubbed
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
-        backports.install()
+        settings_repr.install()
         worker.install()
         self._cluster = app_cluster(app, url)
         failure_expires = app.conf.get("result_failure_expires")
@@ -426,13 +426,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return current is None or current.version != failure.version
 
     # --- chords -----------------------------------------------------------------------------
-
-    @property
-    def chord_expires(self) -> float | None:
-        """`result_chord_expires` or else `result_expires`, in seconds. Celery 5.7 added this."""
-        setting = self.app.conf.get("result_chord_expires")
-        seconds: float | None = self.expires if setting is None else self.prepare_expires(setting)
-        return seconds
 
     def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **_: Any) -> None:
         """Prepare a chord, before its header's tasks are sent."""

@@ -170,10 +170,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if last is None:
             self._unsaved.add(name)
         else:
-            at = datetime.fromisoformat(last.at)
-            # Celery before 5.7 reads a crontab in this time's zone, which `nowfun` may choose.
-            zone = entry.default_now().tzinfo or self.app.timezone
-            entry.last_run_at = at.astimezone(zone) if at.tzinfo else at
+            entry.last_run_at = datetime.fromisoformat(last.at)
             entry.total_run_count = last.count
         self._loaded.add(name)
         self._heap = None

@@ -205,8 +205,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         if auto_delete and any(queue == oid_from(app) for app in list(_get_active_apps())):
             at_exit.delete_result_queue(self._connection, queue)
         expires_ms, ttl_ms = map((arguments or {}).get, ("x-expires", "x-message-ttl"))
-        # Celery declares its control queues as exclusive only since 5.7. A queue that outlives its
-        # worker would pass old commands, such as `shutdown`, to the next worker of that name.
+        # A control queue is exclusive even with `control_queue_exclusive=False`. If it outlived its
+        # worker, it would pass old commands, such as `shutdown`, to the next worker of that name.
         exclusive = exclusive or (auto_delete and queue.endswith(".pidbox"))
         temporary = exclusive or auto_delete or expires_ms
         declaration = Declaration(

@@ -12,9 +12,8 @@ from typing import Final, NamedTuple
 
 import celery
 
-OLDEST: Final = (5, 6)
-NEWEST: Final = (5, 7)
-"""The newest version of Celery with which DSS is tested."""
+TESTED: Final = (5, 7)
+"""The version of Celery with which DSS is tested."""
 
 _log = logging.getLogger("dss.client")
 
@@ -56,15 +55,9 @@ REPLACED: Final = (
     Internal("kombu:Producer", "publish", "sends to a full queue"),
     # keys.py
     Internal("celery.app.task:Task", "replace", "key inheritance"),
-    # backports.py
+    # settings_repr.py
     Internal("celery.app.utils:Settings", "__repr__", "token masking"),
 )
-BACKPORTED: Final = (
-    Internal(_REQUEST, "on_failure", "results of rejected tasks"),
-    Internal(_CONSUMER, "call_soon", "acknowledgements in the gevent pool"),
-    Internal("celery.app.utils", "maybe_sanitize_url filter_hidden_settings", "token masking"),
-)
-"""What backports.py also replaces in Celery 5.6."""
 USED: Final = (
     Internal("celery._state", "_get_active_apps", "broadcasts and merged tasks"),
     Internal("celery.canvas:group", "apply_async", "the dedup_id of a group"),
@@ -88,16 +81,15 @@ USED: Final = (
 
 def check(*, is_gevent: bool) -> None:
     """Log an untested version of Celery, and each missing attribute. The worker still starts."""
-    advice = "Install Celery {}.{} to {}.{}, or upgrade DSS".format(*OLDEST, *NEWEST)
-    if not OLDEST <= celery.VERSION[:2] <= NEWEST:
+    advice = "Install Celery {}.{}, or upgrade DSS".format(*TESTED)
+    if celery.VERSION[:2] != TESTED:
         _log.warning("DSS is not tested with Celery %s. %s", celery.__version__, advice)
     for name, feature in _missing(is_gevent):
         _log.error("%s is missing, which DSS needs for %s. %s", name, feature, advice)
 
 
 def _missing(is_gevent: bool) -> Iterator[tuple[str, str]]:
-    backported = BACKPORTED if celery.VERSION < (5, 7) else ()
-    for owner, names, feature in (*REPLACED, *USED, *backported):
+    for owner, names, feature in (*REPLACED, *USED):
         if owner != _GEVENT or is_gevent:  # Other pools must not import gevent.
             present = _attributes_of(owner)
             for name in names.split():

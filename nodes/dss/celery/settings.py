@@ -115,11 +115,6 @@ def app_cluster(app: Any, url: str | None = None) -> Cluster:
     return Cluster()
 
 
-def mask_tokens(urls: str) -> str:
-    """Replace the token in each of several URLs, which are separated by semicolons."""
-    return _LOGIN.sub(r"\1:**@", urls)
-
-
 def without_login(url: str) -> str:
     """Remove the user name and the token from a URL."""
     return _LOGIN.sub("", url)

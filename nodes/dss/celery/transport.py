@@ -14,7 +14,7 @@ from kombu.transport import base
 
 from dss.base.errors import DssError, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.celery import backports, full_queues, ignored_options, revocations, starts, worker
+from dss.celery import full_queues, ignored_options, revocations, settings_repr, starts, worker
 from dss.celery.bindings import Bindings
 from dss.celery.channel import EXCHANGE_TYPES, SETTLE_S, Channel
 from dss.celery.inbox import Inbox
@@ -206,7 +206,7 @@ class Transport(base.Transport):  # type: ignore[misc]
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
-        backports.install()
+        settings_repr.install()
         worker.install()
         starts.install()
         self._cluster = broker_cluster(client)
@@ -220,7 +220,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         # The DSS client uses all URLs at once. kombu would switch between them after an error, and
         # lose `broker_password` in doing so.
         client.cycle = None
-        # Before Celery 5.7, `inspect stats` hides the password, but prints the list of URLs.
+        # Celery hides the password in its reports. The list of URLs must not repeat it.
         client.password = self._cluster.token
         client.alt = [without_login(url) for url in client.alt]
         # On an instance, this flag only selects `as_uri`. kombu still parses the URL.

@@ -604,7 +604,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
 
 def _found(key: Any, result: Any) -> Any:
-    """Report an ignored outage as a missing key, as the async methods of Django 5 do."""
+    """Report an ignored outage as a missing key, because the caller expects a number."""
     if result is None:
         raise ValueError(f"Key {key!r} not found")
     return result

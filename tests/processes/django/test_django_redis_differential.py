@@ -154,9 +154,7 @@ def with_defaults(rng, name, args, kwargs):
 def compare_random_calls(ours, theirs, rng):
     for step in range(800):
         name, *arguments = with_defaults(rng, *rng.choice(every_call(rng)))
-        # django-redis inherits these, and in Django 5 they lose atomicity, the TTL or the count.
-        reference = name[1:] if name.startswith(("aincr", "adecr", "adelete_many")) else name
-        is_same = outcome(ours, name, *arguments) == outcome(theirs, reference, *arguments)
+        is_same = outcome(ours, name, *arguments) == outcome(theirs, name, *arguments)
         assert is_same, f"step {step}: {name}{arguments!r:.200}"
 
 
@@ -168,7 +166,7 @@ def test_outage__every_method_has_the_same_result(unreachable, options, globally
     calls = every_call(random.Random(1))
     calls += [(name, ("k", VALUES[-1]), {}) for name in ("set", "add", "get_or_set")]
     ours, theirs = ([(call[0], outcome(cache, *call)) for call in calls] for cache in caches)
-    # DSS reports a missing key with every Django. With Django 6.1, django-redis returns None.
+    # DSS reports a missing key, where django-redis returns None.
     counters = [(name, None) for name in ("aincr", "adecr", "aincr_version", "adecr_version")]
     assert ours == [(each[0], ValueError) if each in counters else each for each in theirs]
 

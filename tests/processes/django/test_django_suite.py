@@ -17,7 +17,7 @@ django = pytest.importorskip("django", reason="the extra `django` is not install
 TEST_MODULES = sorted((Path(__file__).parent / "django_suite").glob("*.py"))
 """The test modules to add. Each is copied into the Django test package of the same name."""
 TESTS_MIN = 180
-"""Django 5.2 has 54 cache tests and 140 session tests."""
+"""A lower bound on Django's cache and session tests, which shows that the suites were found."""
 
 
 @pytest.fixture(scope="module")

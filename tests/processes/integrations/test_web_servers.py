@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -29,10 +28,7 @@ SITE = Path(__file__).with_name("web_site.py")
 
 
 def program(name: str) -> str:
-    found = shutil.which(name, path=sysconfig.get_path("scripts"))
-    if found is None:
-        pytest.skip(f"needs {name} in this environment: pip install {name}")
-    return found
+    return str(Path(sysconfig.get_path("scripts"), name))
 
 
 @contextmanager
@@ -77,16 +73,12 @@ def serving(command: list[str], cluster: Cluster, folder: Path) -> Iterator[Call
 
 
 @pytest.mark.smoke
-@pytest.mark.skipif(
-    not Path(*sysconfig.get_config_vars("LIBDIR", "LDLIBRARY")).exists(),
-    reason="not applicable: this Python has no library that uWSGI could embed",
-)
 def test_uwsgi_forks_after_the_client_was_used__each_worker_connects_by_itself(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     command = [
         program("uwsgi"), "--http-socket", "127.0.0.1:{port}", "--wsgi-file", str(SITE),
-        "--virtualenv", sys.prefix, "--master", "--processes", "2", "--threads", "2",
+        "--master", "--processes", "2", "--threads", "2",
         "--die-on-term", "--need-app",
     ]  # fmt: skip
     with serving(command, cluster, tmp_path) as get, ThreadPoolExecutor(4) as pool:

@@ -12,11 +12,7 @@ from dss.celery import compat
 
 PACKAGE = Path(compat.__file__).parent
 NOT_CELERYS = {"_asdict", "_make", "_replace", "_run_direct"}
-LISTED = {
-    name
-    for one in (*compat.REPLACED, *compat.BACKPORTED, *compat.USED)
-    for name in one.names.split()
-}
+LISTED = {name for one in (*compat.REPLACED, *compat.USED) for name in one.names.split()}
 
 
 def test_installed_celery__has_every_listed_attribute(caplog):
@@ -34,7 +30,7 @@ def test_hook_and_class_are_removed__each_is_logged_with_its_feature(monkeypatch
 
 @pytest.mark.parametrize(
     ("version", "warns"),
-    [((5, 5, 3), True), ((5, 6, 3), False), ((5, 7, 9), False), ((5, 8, 0), True)],
+    [((5, 6, 3), True), ((5, 7, 9), False), ((5, 8, 0), True)],
 )
 def test_version__causes_a_warning_unless_it_is_tested(monkeypatch, caplog, version, warns):
     monkeypatch.setattr(celery, "VERSION", version)
