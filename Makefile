@@ -264,7 +264,7 @@ if [ -z "$$py" ]; then \
 "$$py" tools/install.py $(VENV)
 endef
 
-.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-docs $(VENV)/.installed-dist $(VENV)/.installed-bench $(VENV)/.installed-ui $(VENV)/.installed-kube
+.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-docs $(VENV)/.installed-dist $(VENV)/.installed-bench $(VENV)/.installed-ui $(VENV)/.installed-all $(VENV)/.installed-kube
 $(VENV)/.installed:
 	$(INSTALL)
 $(VENV)/.installed-load:
@@ -279,6 +279,9 @@ $(VENV)/.installed-dist:
 	$(INSTALL) dist
 $(VENV)/.installed-bench:
 	$(INSTALL) load dev bench
+# For CI, where one run of pip serves all the targets.
+$(VENV)/.installed-all:
+	$(INSTALL) load dev docs ui dist bench
 # If kubectl or helm is not on PATH, install it from conda-forge with micromamba.
 $(VENV)/.installed-kube: $(VENV)/.installed
 	@for each in kubectl:kubernetes-client $(if $(HELM),helm:kubernetes-helm); do \

@@ -21,6 +21,7 @@ PEER_OFFSET: Final = 1_000
 Each test process therefore reserves two port ranges that are this far apart.
 """
 BLOCKS: Final = [first + n for first in range(12_000, 32_000, 2_000) for n in (0, BLOCK_SIZE)]
+BLOCKS.remove(26_000)  # Beside the tests, .ci/run checks released data on this block's peer ports.
 CLUSTER_SIZE: Final = 50
 CLUSTERS: Final = 7
 """How many clusters fit in a test process's port range. `free_port` uses the remaining ports."""

@@ -33,7 +33,7 @@ OUTAGE: Final = (Indeterminate, *RETRYABLE)
 _URL_FIELDS: Final = {"transport", "hostname", "port", "userid", "password", "virtual_host", "ssl"}
 _URL_FORM: Final = "dss://[:TOKEN@]HOST:PORT[/NAMESPACE][?ssl=true], with ; between several nodes"
 _CA_OPTIONS: Final = ("ca_certs", "ssl_ca_certs")
-_LOGIN: Final = re.compile(r"(?<=://)([^:;@]*):[^;]*@")
+_LOGIN: Final = re.compile(r"(?<=://)[^:;@]*:[^;]*@")
 """Matches the `user:token@` of a URL, and captures the user name."""
 
 
