@@ -20,7 +20,7 @@ CACHE_DEFAULT_TIMEOUT = 3600
 """
 RENAME = """
 from flaskbb import create_app
-from flaskbb.utils.settings import flaskbb_config
+from flaskbb.settings import flaskbb_config
 
 with create_app("flaskbb.cfg").app_context():
     flaskbb_config["PROJECT_TITLE"] = "Tea room"
@@ -62,9 +62,7 @@ def test_the_forum__works_while_nodes_are_killed(lab):
             assert all("Tea room" in browser.get(url, timeout=120).text for _ in range(4))
             # The limit of 20 holds across both web processes.
             codes = [browser.get(f"{url}/auth/login", timeout=120).status_code for _ in range(21)]
-            # FlaskBB's own message for a refusal crashes on Flask-Limiter 4, so the 429 is a 500.
-            assert (codes[0], codes[-1]) == (200, 500)
-            assert "RateLimitExceeded" in lab.output(web)
+            assert (codes[0], codes[-1]) == (200, 429)
 
     assert lab.stats("flaskbb/celery")["acked"] == 2
     assert "DSS ignores" not in lab.output(worker)

@@ -277,7 +277,7 @@ done = []
 
 @dramatiq.actor(broker=broker)
 def work(number):
-    if len(done) == 30:  # Dramatiq 2.0 runs prefetched messages in any order.
+    if len(done) == 30:
         os.kill(os.getpid(), signal.SIGKILL)
     done.append(number)
 

@@ -243,10 +243,10 @@ def test_several_bad_values__all_reported_at_once_in_table_order() -> None:
     assert names == ["NODE_ID", "RAFT_PEERS", "PARTITIONS", "LOG_LEVEL"]
 
 
-def test_several_errors_in_one_list__each_with_its_position() -> None:
+def test_several_errors_in_one_list__each_with_its_entry() -> None:
     value = '[{"id": "lock-1", "host": 1, "port": 0, "peer_port": 9000},\n {"id": ""}]'
-    places = [(p.line, p.column) for p in check(good(RAFT_PEERS=value))]
-    assert places == [(1, 27), (1, 38), (2, 2), (2, 9)]
+    places = [p.message.partition(":")[0] for p in check(good(RAFT_PEERS=value))]
+    assert places == ["entry 1", "entry 1", "entry 2", "entry 2"]
 
 
 def test_good_environment__loads_with_defaults_and_types() -> None:
