@@ -7,11 +7,11 @@ from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.apps
 
-REQUIREMENTS = ["flaskbb==2.2.0", "flask-themes2<2", "sqlalchemy<2.1", "gunicorn", "aiosmtpd"]
-PYTHON_MIN = (3, 12)
+REQUIREMENTS = ["flaskbb==3.0.1", "gunicorn", "aiosmtpd"]
 EMAIL = "admin@example.org"
 SITE = """
 SERVER_NAME = "{address}"
+SECRET_KEY = WTF_CSRF_SECRET_KEY = "the secret key of this test forum"
 SQLALCHEMY_DATABASE_URI = "sqlite:///{folder}/forum.sqlite"
 WHOOSHEE_DIR = "{folder}/index"
 MAIL_SERVER, MAIL_PORT = "127.0.0.1", {mail_port}
@@ -20,7 +20,7 @@ CACHE_DEFAULT_TIMEOUT = 3600
 """
 RENAME = """
 from flaskbb import create_app
-from flaskbb.utils.settings import flaskbb_config
+from flaskbb.settings import flaskbb_config
 
 with create_app("flaskbb.cfg").app_context():
     flaskbb_config["PROJECT_TITLE"] = "Tea room"
@@ -62,9 +62,7 @@ def test_the_forum__works_while_nodes_are_killed(lab):
             assert all("Tea room" in browser.get(url, timeout=120).text for _ in range(4))
             # The limit of 20 holds across both web processes.
             codes = [browser.get(f"{url}/auth/login", timeout=120).status_code for _ in range(21)]
-            # FlaskBB's own message for a refusal crashes on Flask-Limiter 4, so the 429 is a 500.
-            assert (codes[0], codes[-1]) == (200, 500)
-            assert "RateLimitExceeded" in lab.output(web)
+            assert (codes[0], codes[-1]) == (200, 429)
 
     assert lab.stats("flaskbb/celery")["acked"] == 2
     assert "DSS ignores" not in lab.output(worker)

@@ -33,7 +33,7 @@ OUTAGE: Final = (Indeterminate, *RETRYABLE)
 _URL_FIELDS: Final = {"transport", "hostname", "port", "userid", "password", "virtual_host", "ssl"}
 _URL_FORM: Final = "dss://[:TOKEN@]HOST:PORT[/NAMESPACE][?ssl=true], with ; between several nodes"
 _CA_OPTIONS: Final = ("ca_certs", "ssl_ca_certs")
-_LOGIN: Final = re.compile(r"(?<=://)([^:;@]*):[^;]*@")
+_LOGIN: Final = re.compile(r"(?<=://)[^:;@]*:[^;]*@")
 """Matches the `user:token@` of a URL, and captures the user name."""
 
 
@@ -113,11 +113,6 @@ def app_cluster(app: Any, url: str | None = None) -> Cluster:
         if connection.transport.driver_type == DRIVER:
             return broker_cluster(connection)
     return Cluster()
-
-
-def mask_tokens(urls: str) -> str:
-    """Replace the token in each of several URLs, which are separated by semicolons."""
-    return _LOGIN.sub(r"\1:**@", urls)
 
 
 def without_login(url: str) -> str:
