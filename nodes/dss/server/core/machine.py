@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, SERVED_LEVEL_MIN
 
 Result = tuple[int, Any]
 """The outcome of a command: an HTTP status and a body that can be encoded as msgpack or JSON.
@@ -121,8 +121,8 @@ class Machine(Protocol):
     def snapshot(self) -> bytes:
         """Serialize the whole state, including the feature level, for `restore`.
 
-        At the initial feature level (BASE_LEVEL), the format must be readable by releases that
-        predate feature levels.
+        The machine's level must be at least SERVED_LEVEL_MIN. The formats of lower levels can only
+        be read.
         """
         ...
 
@@ -193,6 +193,11 @@ def due_bound_of(machine: Machine) -> int | None:
     it after every commit, and almost every ack cancels a queue's earliest timer.
     """
     return getattr(machine, "due_bound_ms", machine.next_due_ms)()
+
+
+def check_snapshot_level(level: int) -> None:
+    """Assert that a machine at this feature level may write a snapshot. See `Machine.snapshot`."""
+    assert level >= SERVED_LEVEL_MIN, f"no snapshot is written at feature level {level}"
 
 
 def swap_state(machine: Any, fresh: Any, fields: Sequence[str]) -> None:

@@ -135,7 +135,7 @@ class PayloadMachine(Protocol):
 
     @property
     def can_spill(self) -> bool:
-        """False while the feature level requires snapshots that contain all payloads."""
+        """False below feature level 4, whose snapshots contain all payloads."""
         ...
 
     @property

@@ -1,48 +1,30 @@
 """Encoding and decoding of the lock state machine's snapshots.
 
-A snapshot consists of msgpack arrays, with fields identified by position. There are three versions:
-
-* Version 1 predates semaphores, multi-lock requests, history and deduplication. It can still be
-  read, but is no longer written.
-* Version 2 is the format that older releases can read. It is written until the cluster enables
-  newer features by raising its feature level above BASE_LEVEL.
-* Version 3 is written after that. It adds the feature level and the fields of the newer features.
+A snapshot consists of msgpack arrays, with fields identified by position. Version 3 is written.
+Version 2, which earlier releases wrote at feature level 1, lacks the level and some last fields of
+the rows, and is read with their defaults. No release wrote version 1.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import batched
 from sys import intern
 from typing import Any, Final
 
 import msgspec
 
 from dss.base.errors import CorruptData
-from dss.base.levels import BASE_LEVEL, HOLDERS_LEVEL
+from dss.base.levels import BASE_LEVEL
 from dss.server.common.internal_limits import SNAPSHOT_PIECE_ROWS
 from dss.server.core.locks.history import Hold
 from dss.server.core.locks.idempotency_keys import KeyEntry, KeyRow
 from dss.server.core.locks.sizes import hold_text_bytes, size_of, size_of_pending_result
 from dss.server.core.locks.state import Lock, LockState, Session
 from dss.server.core.locks.waiters import Reservation, Waiter
-from dss.server.core.machine import SnapshotData, array_header, swap_state
+from dss.server.core.machine import SnapshotData, array_header, check_snapshot_level, swap_state
 
 SNAPSHOT_VERSION: Final = 3
-_VERSION_WITHOUT_LEVEL: Final = 2
-
-_SessionRow1 = tuple[str, str, int, int, int]
-_HoldRow1 = tuple[str, str, int, int, int]
-_WaiterRow1 = tuple[int, str, str, bool, int, int, int, int]
-
-
-class _State1(msgspec.Struct, array_like=True, frozen=True):
-    version: int
-    token: int
-    ticket: int
-    floor_ms: int
-    sessions: list[_SessionRow1]
-    locks: list[tuple[str, bool, list[_HoldRow1], list[_WaiterRow1]]]
-
+_OLDEST_VERSION: Final = 2
 
 _ResultRow = tuple[int, int, Any]
 
@@ -66,7 +48,7 @@ class _SessionRow(msgspec.Struct, array_like=True, frozen=True):
     results: list[_ResultRow]
     reservations: list[_ReservationRow]
     process: str = ""
-    """Absent below HOLDERS_LEVEL, like `revoked`."""
+    """Absent below feature level 5, like `revoked`."""
     revoked: tuple[tuple[str, int], ...] = ()
 
 
@@ -96,7 +78,7 @@ class _WaiterRow(msgspec.Struct, array_like=True, frozen=True):
     snapshot version 2.
     """
     campaign: bool = False
-    """Absent below HOLDERS_LEVEL."""
+    """Absent below feature level 5."""
 
 
 class _State(msgspec.Struct, array_like=True, frozen=True):
@@ -123,10 +105,6 @@ class _State(msgspec.Struct, array_like=True, frozen=True):
 
 
 _FIELDS: Final = _WaiterRow.__struct_fields__
-_FIELDS_2: Final = _FIELDS[: _FIELDS.index("duplicates")]
-_FIELDS_3: Final = _FIELDS[: _FIELDS.index("campaign")]
-
-
 _number: Final = msgspec.msgpack.Decoder(int)
 _ROWS: Final[dict[str, msgspec.msgpack.Decoder[Any]]] = {
     "sessions": msgspec.msgpack.Decoder(list[_SessionRow]),
@@ -157,19 +135,16 @@ def pieces(state: LockState) -> Iterator[bytes]:
     `state` must not be modified until the last piece has been produced. Calling `install` on
     `state` in the meantime is safe, but the caller must then discard the pieces.
     """
-    has_level = state.level > BASE_LEVEL
-    version = SNAPSHOT_VERSION if has_level else _VERSION_WITHOUT_LEVEL
-    head = (version, state.last_token, state.last_ticket, state.floor_ms)
-    fields = _FIELDS if state.level >= HOLDERS_LEVEL else _FIELDS_3 if has_level else _FIELDS_2
+    check_snapshot_level(state.level)
+    head = (SNAPSHOT_VERSION, state.last_token, state.last_ticket, state.floor_ms)
     sections: tuple[_Section, ...] = (
-        (state.sessions_by_id.values(), partial(_session_row, has_level)),
+        (state.sessions_by_id.values(), _session_row),
         (state.locks_by_name.values(), _lock_row),
-        (state.waiters_by_ticket.values(), partial(_waiter_row, fields)),
+        (state.waiters_by_ticket.values(), _waiter_row),
         (state.ended_holds.rows(), _identity),
         (state.keys.items(), _key_row),
     )
-    tail = (state.journal.newest, state.level) if has_level else (state.journal.newest,)
-    return _pieces(head, sections, tail)
+    return _pieces(head, sections, (state.journal.newest, state.level))
 
 
 def _pieces(
@@ -178,8 +153,7 @@ def _pieces(
     yield array_header(len(head) + len(sections) + len(tail)) + b"".join(map(_encode, head))
     for rows, row_of in sections:
         yield array_header(len(rows))
-        remaining = iter(rows)
-        while chunk := list(islice(remaining, SNAPSHOT_PIECE_ROWS)):
+        for chunk in batched(rows, SNAPSHOT_PIECE_ROWS, strict=False):
             yield _encode([row_of(each) for each in chunk])[len(array_header(len(chunk))) :]
     yield b"".join(map(_encode, tail))
 
@@ -188,8 +162,8 @@ def _identity(row: Any) -> Any:
     return row
 
 
-def _waiter_row(fields: Iterable[str], waiter: Waiter) -> Sequence[Any]:
-    return [getattr(waiter, field) for field in fields]
+def _waiter_row(waiter: Waiter) -> Sequence[Any]:
+    return [getattr(waiter, field) for field in _FIELDS]
 
 
 def _key_row(item: tuple[str, KeyEntry]) -> KeyRow:
@@ -197,17 +171,16 @@ def _key_row(item: tuple[str, KeyEntry]) -> KeyRow:
     return (key, entry.digest, entry.until_ms, *entry.result)
 
 
-def _session_row(has_level: bool, session: Session) -> Sequence[Any]:
+def _session_row(session: Session) -> Sequence[Any]:
     results = [(seq, *result) for seq, result in (session.results or {}).items()]
     reservations = [
-        (each.owner, each.names, each.ticket, each.since_ms, *((each.until_ms,) * has_level))
+        (each.owner, each.names, each.ticket, each.since_ms, each.until_ms)
         for each in (session.reservations or {}).values()
     ]
     row = (
         session.id, session.name, session.ttl_ms, session.deadline_ms, session.renewals,
         session.acked_seq, results, reservations,
     )  # fmt: skip
-    # Both fields are empty below HOLDERS_LEVEL, where an older release may have to read the row.
     return (*row, session.process, session.revoked) if session.process or session.revoked else row
 
 
@@ -224,17 +197,13 @@ def decode(data: SnapshotData) -> LockState:
     try:
         (version, *_) = msgspec.msgpack.decode(data, type=list[msgspec.Raw])
         number = msgspec.msgpack.decode(version, type=int)
-        if number == 1:
-            found = _from_version_1(msgspec.msgpack.decode(data, type=_State1))
-        elif number in (_VERSION_WITHOUT_LEVEL, SNAPSHOT_VERSION):
-            found = _decode_state(data)
-        else:
+        if number not in (_OLDEST_VERSION, SNAPSHOT_VERSION):
             raise CorruptData(
-                f"the lock group's snapshot has version {number}, this node reads 1 to "
-                f"{SNAPSHOT_VERSION}: run the newer release"
+                f"the lock group's snapshot has version {number}, this node reads "
+                f"{_OLDEST_VERSION} to {SNAPSHOT_VERSION}: run the newer release"
             )
         state = LockState()
-        _fill(state, found)
+        _fill(state, _decode_state(data))
     except (msgspec.DecodeError, msgspec.ValidationError, ValueError) as error:
         raise CorruptData(f"this is not a snapshot of the lock group: {error}") from error
     return state
@@ -265,41 +234,6 @@ def _rows(section: msgspec.Raw, decoder: msgspec.msgpack.Decoder[list[Any]]) -> 
     for start in range(0, len(rows), SNAPSHOT_PIECE_ROWS):
         chunk = rows[start : start + SNAPSHOT_PIECE_ROWS]
         yield from decoder.decode(array_header(len(chunk)) + b"".join(chunk))
-
-
-def _from_version_1(old: _State1) -> _State:
-    sessions = [_SessionRow(*row, 0, [], []) for row in old.sessions]
-    names = {row[0]: row[1] for row in old.sessions}
-    locks: list[_LockRow] = []
-    waiters: list[_WaiterRow] = []
-    for name, shared, holds, waits in old.locks:
-        mode = "shared" if shared else "exclusive"
-        held = [
-            Hold(name, session, names[session], owner, mode, token, since_ms, count)
-            for session, owner, token, since_ms, count in holds
-        ]
-        locks.append((name, mode, 0, held))
-        for ticket, session, owner, wants_shared, since_ms, deadline_ms, index, position in waits:
-            waiters.append(
-                _WaiterRow(
-                    ticket, (name,), session, owner, "one",
-                    "shared" if wants_shared else "exclusive", 1, 0, 0,
-                    since_ms, deadline_ms, since_ms, 0, index, position, 0, "",
-                )
-            )  # fmt: skip
-    waiters.sort(key=lambda row: row.ticket)
-    return _State(
-        _VERSION_WITHOUT_LEVEL,
-        old.token,
-        old.ticket,
-        old.floor_ms,
-        sessions,
-        locks,
-        waiters,
-        [],
-        [],
-        0,
-    )
 
 
 def _fill(state: LockState, found: _State) -> None:

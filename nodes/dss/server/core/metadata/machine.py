@@ -16,7 +16,7 @@ import msgspec
 
 from dss.base.levels import BASE_LEVEL, ENFORCED_LEVEL, INSTALLATION_LEVEL, KEY_CONTROL_LEVEL
 from dss.base.limits import QUEUES_MAX
-from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake
+from dss.server.core.machine import check_snapshot_level, CommandCodec, Result, SnapshotData, Wake
 from dss.server.core.metadata.commands import (
     LOST_DISKS_MAX,
     MEMBERS_MAX,
@@ -137,6 +137,7 @@ class MetaMachine:
         return None
 
     def snapshot(self) -> bytes:
+        check_snapshot_level(self.level)
         return _state_encoder.encode(self.state())
 
     def restore(self, data: SnapshotData) -> None:

@@ -24,5 +24,5 @@ The other modules hold and read the state:
   settings of single keys in `overrides.py`.
 * Reads: `views.py`, `search.py`, `whereabouts.py`, `ready_clock.py` and `sizes.py`.
 * Backups: `marks.py` pins the messages that end during one, and `cut.py` requeues them in its copy.
-* Snapshots: `snapshots.py`, and `legacy_snapshots.py` for the formats of older releases.
+* Snapshots: `snapshots.py`, and `legacy_snapshots.py` to read the formats of older releases.
 """

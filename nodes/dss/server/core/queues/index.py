@@ -208,20 +208,6 @@ class MessageIndex:
             for position in range(len(block))[:: -1 if reverse else 1]
         )
 
-    def all_in_order(self) -> Iterator[Record]:
-        """Like `in_order`, but faster for a caller that reads all rows."""
-        rows, last = self.records(), 0
-        if self.arrival is None:
-            yield from rows
-        for sequence in self.arrival or ():
-            if sequence < last:
-                yield self[sequence]
-                continue
-            while (record := next(rows)).sequence != sequence:
-                pass
-            last = sequence
-            yield record
-
     def next_not_leased(self, start: int, through: int, count: int) -> Span | None:
         """Return the first rows that are not leased, up to sequence number `through`.
 

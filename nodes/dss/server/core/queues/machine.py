@@ -31,7 +31,6 @@ from dss.base.levels import (
     INSTALLATION_LEVEL,
     KEY_CONTROL_LEVEL,
     PAYLOAD_FILES_LEVEL,
-    QUEUES_LEVEL,
 )
 from dss.base.limits import KIB, MIB, QUEUES_MAX
 from dss.server.common.internal_limits import EXPIRY_RETRY_MS, SWEEP_ITEMS_MAX
@@ -185,9 +184,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
             if level >= PAYLOAD_FILES_LEVEL:
                 queue.messages.forget_arrival()
                 queue.dead.forget_arrival()
-            elif self.level < QUEUES_LEVEL <= level and queue.dead.arrival:
-                # Older dead letters have no timestamp, and a restored replica has them in sequence
-                # order. Sort them so that all replicas agree.
+            elif queue.dead.arrival:
+                # The old level is below 3, so the dead letters have no timestamp, and a restored
+                # replica has them in sequence order. Sort them so that all replicas agree.
                 queue.dead.arrival = dict.fromkeys(sorted(queue.dead.arrival))
         if self.level < HISTORY_LEVEL <= level and self._wall_offset_ms:
             self.unix_clock.record(log_ms, log_ms + self._wall_offset_ms, self._sequence)
@@ -244,13 +243,18 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
     def snapshot_pieces(self) -> Iterator[bytes]:
         """Encode a snapshot incrementally. See core.machine.PiecewiseMachine."""
         queues = [self._queues[name] for name in sorted(self._queues)]
-        state = (self._sequence, queues, self.level, self._token, self.payloads, self._log_ms)
-        if self.can_spill:
-            wall_clock = self._wall_offset_ms, self._has_wall_clock
-            drops = self.drops, self._dropped
-            offsets = self.unix_clock.offsets
-            return snapshots.state_pieces(*state, wall_clock, drops, offsets, self.marks)
-        return legacy_snapshots.state_pieces(*state)
+        return snapshots.state_pieces(
+            self._sequence,
+            queues,
+            self.level,
+            self._token,
+            self.payloads,
+            self._log_ms,
+            wall_clock=(self._wall_offset_ms, self._has_wall_clock),
+            drops=(self.drops, self._dropped),
+            clock_offsets=self.unix_clock.offsets,
+            marks=self.marks,
+        )
 
     def restore(self, data: SnapshotData) -> None:
         self.prepare(data)()
@@ -451,8 +455,6 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
     @property
     def copy_bytes(self) -> int:
         """The estimated extra memory that saving or installing a snapshot needs."""
-        if not self.can_spill:
-            return self.memory_bytes
         # The copy's rows are compressed. Its keys, failures and dedup ids are not.
         rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
         saved = rows * (sizes.ROW_BYTES - sizes.SNAPSHOT_ROW_BYTES)
@@ -461,11 +463,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
     def memory_of(self, queue: str) -> int:
         """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
         found = self._queues.get(queue)
-        if found is None:
-            return 0
-        return found.memory + (
-            0 if self.can_spill else sizes.buffered_memory(found.size, found.held)
-        )
+        return found.memory if found else 0
 
     def disk_of(self, queue: str) -> int:
         """Return the part of `payload_bytes` that belongs to `queue`."""

@@ -195,7 +195,7 @@ class Receives(DeadLetters):
         if result is None:
             return sequences
         messages = [_UNREAD] * len(sequences)
-        if self.attaches_payloads or self.level < PAYLOAD_FILES_LEVEL:
+        if self.attaches_payloads:
             payloads = self.payloads.get(sequences)
             messages = [_UNREAD if each is None else decode_payload(each) for each in payloads]
         history: Iterable[tuple[int | None, int]] = repeat((None, 0))

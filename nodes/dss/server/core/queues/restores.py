@@ -10,7 +10,6 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from dss.base.levels import HISTORY_LEVEL
 from dss.server.core.machine import Result
 from dss.server.core.queues import blocks
 from dss.server.core.queues.commands import (
@@ -51,8 +50,7 @@ class Restores(Sends):
             return self._wrong_incarnation(command)
         self._allocate(queue)
         position, new = queue.restores.get(command.id, 0), []
-        has_history = self.level >= HISTORY_LEVEL and queue.settings.history_ms is not None
-        history = command.history if has_history else ()
+        history = command.history if queue.settings.history_ms is not None else ()
         # The lookup of a retried task relies on its later messages having higher sequence numbers.
         for item in merge(command.messages, history, key=attrgetter("position")):
             if item.position > position:

@@ -135,11 +135,6 @@ def report_memory(report: FailureReport) -> int:
     return REPORT_BYTES + sum(map(text_memory, (report.traceback, report.worker, report.host)))
 
 
-def buffered_memory(size: int, messages: int) -> int:
-    """Estimate the memory of payloads that are not in files, given their total `size`."""
-    return size + messages * (BUFFER_ENTRY_BYTES + 16)
-
-
 def messages_memory(messages: Iterable[Message | MessageWithOptions | RestoredMessage]) -> int:
     """Estimate the memory of messages while they are being sent."""
     total = 0

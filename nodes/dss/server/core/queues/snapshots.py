@@ -5,14 +5,15 @@ sequence number up to which payloads are in files.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import KEY_CONTROL_LEVEL, TIMERS_LEVEL
-from dss.server.core.machine import SnapshotData, array_header
+from dss.base.limits import MIB
+from dss.server.common.internal_limits import SNAPSHOT_PIECE_ROWS
+from dss.server.core.machine import SnapshotData, array_header, check_snapshot_level
 from dss.server.core.payloads import PayloadBuffer, Payloads
 from dss.server.core.queues import legacy_snapshots
 from dss.server.core.queues.blocks import (
@@ -26,7 +27,6 @@ from dss.server.core.queues.buckets import MeterState, pack
 from dss.server.core.queues.commands import Configure, QueueSettings
 from dss.server.core.queues.dedup import decode_chunk
 from dss.server.core.queues.index import MessageIndex
-from dss.server.core.queues.legacy_snapshots import array_pieces, begin_array
 from dss.server.core.queues.marks import Mark
 from dss.server.core.queues.overrides import SavedOverride
 from dss.server.core.queues.queue import Queue
@@ -39,6 +39,8 @@ from dss.server.core.queues.unix_clock import Offsets
 
 FORMAT: Final = 4
 """The newest snapshot format. All formats from 1 up to this one can be read."""
+SNAPSHOT_PIECE_BYTES: Final = 1 * MIB
+"""A snapshot encoding step ends early once it contains this many bytes of message bodies."""
 _CHUNK_ITEMS: Final = 2_000
 
 
@@ -138,6 +140,7 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """Omitted if no backup is running."""
 
 
+_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
 _decode_failure = msgspec.msgpack.Decoder(_SavedFailure).decode
 _decode_pairs = msgspec.msgpack.Decoder(list[tuple[int, bytes]]).decode
@@ -159,9 +162,10 @@ def state_pieces(
     marks: Mapping[str, Mark],
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
+    check_snapshot_level(level)
     # Read the buffer's state now: a spill may end while the thread runs.
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
-    tail = [msgspec.msgpack.encode(wall_clock)] if level >= TIMERS_LEVEL else []
+    tail = [msgspec.msgpack.encode(wall_clock)]
     tail += [msgspec.msgpack.encode(drops)] if any(drops) or clock_offsets or marks else []
     tail += [msgspec.msgpack.encode(clock_offsets)] if clock_offsets or marks else []
 
@@ -181,7 +185,7 @@ def state_pieces(
             if optional:
                 yield from _chunked(len(queue.unique_ids.sequences), queue.unique_ids.save())
             if optional >= 2:
-                yield from _flow_pieces(queue, log_ms, level)
+                yield from _flow_pieces(queue, log_ms)
                 last = (queue.restores, queue.paused_until_ms)
                 yield from map(msgspec.msgpack.encode, last[: optional - 2])
             if queue.history:
@@ -192,6 +196,25 @@ def state_pieces(
             yield from _mark_pieces(marks)
 
     return pieces()
+
+
+def begin_array(fields: Collection[Any], more: int) -> bytes:
+    """Encode the start of an array: its header and `fields`. `more` items will follow."""
+    return array_header(len(fields) + more) + b"".join(map(_encode, fields))
+
+
+def array_pieces(
+    count: int, items: Iterable[Any], encode: Callable[[Any], bytes] = _encode
+) -> Iterator[bytes]:
+    """Yield an encoded array of `count` items, in chunks of bounded size."""
+    chunk, size = [array_header(count)], 0
+    for encoded in map(encode, items):
+        chunk.append(encoded)
+        size += len(encoded)
+        if len(chunk) >= SNAPSHOT_PIECE_ROWS or size >= SNAPSHOT_PIECE_BYTES:
+            yield b"".join(chunk)
+            chunk, size = [], 0
+    yield b"".join(chunk)
 
 
 def _mark_pieces(marks: Mapping[str, Mark]) -> Iterator[bytes]:
@@ -212,27 +235,26 @@ def _chunked(count: int, items: Iterator[object]) -> Iterator[bytes]:
         yield msgspec.msgpack.encode(list(islice(items, _CHUNK_ITEMS)))
 
 
-def _flow_pieces(queue: Queue, log_ms: int, level: int) -> Iterator[bytes]:
+def _flow_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
     flow, fair = queue.flow, queue.messages.fair
     if flow is None:
         yield msgspec.msgpack.encode(None)
         return
     head = (log_ms, flow.is_home, flow.meter.save(), pack(flow.bucket))
-    is_extended = level >= KEY_CONTROL_LEVEL
+    credits = array_pieces(len(queue.refunds.leases), queue.refunds.save())
     if fair is None:
-        yield begin_array((*head, None, [], []), is_extended)
-    else:
-        yield begin_array((*head, fair.buckets.meter.save()), 7 if is_extended else 2)
-        yield from _chunked(len(fair.buckets), fair.buckets.save())
-        yield from _chunked(fair.candidate_count, fair.order())
-    if is_extended:
-        yield from array_pieces(len(queue.refunds.leases), queue.refunds.save())
-        if fair is not None:
-            yield from array_pieces(len(fair.overrides), fair.overrides.save())
-            turns = fair.turns or Turns()
-            yield msgspec.msgpack.encode((fair.unindexed.start, fair.unindexed.stop))
-            yield msgspec.msgpack.encode(fair.turns and (turns.clock, turns.serial, turns.refunds))
-            yield from _chunked(len(turns.of), turns.save())
+        yield begin_array((*head, None, [], []), 1)
+        yield from credits
+        return
+    yield begin_array((*head, fair.buckets.meter.save()), 7)
+    yield from _chunked(len(fair.buckets), fair.buckets.save())
+    yield from _chunked(fair.candidate_count, fair.order())
+    yield from credits
+    yield from array_pieces(len(fair.overrides), fair.overrides.save())
+    turns = fair.turns or Turns()
+    yield msgspec.msgpack.encode((fair.unindexed.start, fair.unindexed.stop))
+    yield msgspec.msgpack.encode(fair.turns and (turns.clock, turns.serial, turns.refunds))
+    yield from _chunked(len(turns.of), turns.save())
 
 
 def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
@@ -252,7 +274,7 @@ def _saved_failures(index: MessageIndex) -> Iterator[tuple[object, ...]]:
 
 
 def _fields(block: PackedBlock) -> tuple[object, ...]:
-    """Return the fields to store, which below feature level 5 never include the last one."""
+    """Return the fields to store, without the last one if it is unused."""
     fields = msgspec.structs.astuple(block)
     return fields if block.earliest_visible else fields[:-1]
 
