@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.locks.commands import (
     LOG_CODEC,
     Acquire,
@@ -27,12 +28,13 @@ class World:
     Each call applies one log entry, which is encoded and decoded as in the real Raft log.
     """
 
-    def __init__(self, sessions: int = 0, ttl_ms: int = 10_000, level: int = 1) -> None:
+    def __init__(
+        self, sessions: int = 0, ttl_ms: int = 10_000, level: int = SERVED_LEVEL_MIN
+    ) -> None:
         self.machine = LockMachine()
         self.index = 0
         self.now_ms = 0
-        if level > 1:
-            self.raise_level(level)
+        self.raise_level(level)
         for number in range(1, sessions + 1):
             assert self.create(number, ttl_ms)[0] == 201
 
@@ -44,7 +46,7 @@ class World:
         self.machine.check_invariants()
         return results
 
-    def raise_level(self, level: int = 2) -> None:
+    def raise_level(self, level: int) -> None:
         self.index += 1
         self.machine.set_level(self.index, self.now_ms, level)
         self.machine.check_invariants()

@@ -16,7 +16,7 @@ import msgspec
 
 from dss.base.levels import BASE_LEVEL, ENFORCED_LEVEL, INSTALLATION_LEVEL, KEY_CONTROL_LEVEL
 from dss.base.limits import QUEUES_MAX
-from dss.server.core.machine import check_snapshot_level, CommandCodec, Result, SnapshotData, Wake
+from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake, check_snapshot_level
 from dss.server.core.metadata.commands import (
     LOST_DISKS_MAX,
     MEMBERS_MAX,

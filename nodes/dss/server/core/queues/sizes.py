@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.server.core.payloads import BUFFER_ENTRY_BYTES
 from dss.server.core.queues.commands import (
     DeadHeaders,
     Message,

@@ -93,7 +93,6 @@ class Model:
     ticket: int = 0
     key: str = ""
     now_ms: int = 0
-    level: int = 1
 
     # --- commands -----------------------------------------------------------------------
 
@@ -128,7 +127,7 @@ class Model:
         if isinstance(command, Cancel):
             for wait in self.waits:
                 if wait.holder == holder and command.name in wait.names:
-                    node = command.before_ms and self.level >= 2
+                    node = command.before_ms
                     if command.before_ms and wait.joined_ms > command.before_ms:
                         break
                     if node and wait.duplicates:
@@ -211,9 +210,6 @@ class Model:
         return row[2]
 
     def join(self, wait: Wait, request: Request) -> None:
-        if self.level < 2:
-            self.take_over(wait, request)
-            return
         wait.duplicates.append(wait.request)
         if len(wait.duplicates) == DUPLICATES_MAX:
             self.late[wait.duplicates.pop(0)] = (409, "superseded")
@@ -467,7 +463,7 @@ class Model:
         while cyclic := self.cyclic_waits():
             victim = max(cyclic, key=lambda wait: wait.ticket)
             self.cycles[victim.request] = {(*wait.holder, wait.names) for wait in cyclic}
-            until = self.now_ms + RESERVATION_MS if self.level >= 2 else float("inf")
+            until = self.now_ms + RESERVATION_MS
             reservation = (victim.ticket, victim.since_ms, until)
             self.sessions[victim.holder[0]].reservations[victim.holder[1], victim.names] = (
                 reservation
@@ -529,12 +525,6 @@ class Model:
         return found
 
     # --- time ---------------------------------------------------------------------------
-
-    def set_level(self, now_ms: int, level: int) -> None:
-        self.level = level
-        for session in self.sessions.values():
-            for key, (ticket, since_ms, _) in list(session.reservations.items()):
-                session.reservations[key] = (ticket, since_ms, now_ms + RESERVATION_MS)
 
     def leader_changed(self, now_ms: int) -> None:
         for session in self.sessions.values():

@@ -1,11 +1,7 @@
 """Force-release by fencing token, and the locks that keepalives report as revoked."""
 
-import msgspec
-import pytest
-
-from dss.base.levels import HOLDERS_LEVEL
 from dss.server.common.internal_limits import RESULT_BYTES
-from dss.server.core.locks.commands import LOG_CODEC, Acquire, Break, SessionCreate
+from dss.server.core.locks.commands import Break, SessionCreate
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.locks.revocations import SESSION_REVOKED_MAX
 from dss.server.core.locks.sizes import size_of
@@ -21,7 +17,7 @@ def holders(world, name="a"):
 
 
 def test_token_of_a_former_holder__releases_nothing():
-    world = World(2, level=HOLDERS_LEVEL)
+    world = World(2)
     stale = Break("a", tokens=(world.acquire(1)[1]["token"],))
     world.acquire(2, wait_ms=1_000)
     world.end(1)
@@ -34,7 +30,7 @@ def test_token_of_a_former_holder__releases_nothing():
 
 
 def test_tokens_of_some_permit_holders__only_those_lose_and_a_waiter_follows():
-    world = World(4, level=HOLDERS_LEVEL)
+    world = World(4)
     for number in range(1, 5):
         world.share(number, wait_ms=1_000)
     other = world.acquire(1, "other")[1]["token"]
@@ -45,7 +41,7 @@ def test_tokens_of_some_permit_holders__only_those_lose_and_a_waiter_follows():
 
 
 def test_keepalive__repeats_the_most_recent_force_releases_and_counts_their_size():
-    world = World(1, level=HOLDERS_LEVEL)
+    world = World(1)
     for _ in range(SESSION_REVOKED_MAX + 2):
         world.acquire(1)
         world.do(Break("a"))
@@ -54,24 +50,8 @@ def test_keepalive__repeats_the_most_recent_force_releases_and_counts_their_size
     assert size_of(world.keepalive(1)) > RESULT_BYTES
 
 
-def test_force_release_before_the_upgrade__is_reported_after_it():
-    world = World(2, level=HOLDERS_LEVEL - 1)
-    for number in (1, 2):
-        world.acquire(number)
-        world.do(Break("a"))
-    world.end(2)
-    world.acquire(1)
-    world.create(3)
-    world.acquire(3, wait_ms=1_000)
-    assert world.keepalive(1) == (200, {"session": sid(1), "ttl_ms": 10_000})
-    _, _, _, _, sessions, _, [waiter], *_ = msgspec.msgpack.decode(world.machine.snapshot())
-    assert (len(sessions[0]), len(waiter)) == (8, 18), "older releases read rows of these lengths"
-    world.raise_level(HOLDERS_LEVEL)
-    assert revoked(world, 1) == [("a", 1)]
-
-
 def test_snapshot__keeps_revoked_locks_processes_and_campaigns():
-    world = World(level=HOLDERS_LEVEL)
+    world = World()
     world.entry(*(SessionCreate(10_000, "shop", sid(n), f"web:{n}") for n in (1, 2)))
     world.acquire(1)
     world.do(Break("a"))
@@ -83,11 +63,3 @@ def test_snapshot__keeps_revoked_locks_processes_and_campaigns():
     assert [(one["process"], one["campaign"]) for one in lock["waiters"]] == [("web:2", True)]
     assert "by shop on web:1 for" in lock["summary"][0]
     assert revoked(world, 1) == [("a", 1)]
-
-
-@pytest.mark.parametrize(
-    "command",
-    [Break("a", tokens=(1,)), SessionCreate(process="web:1"), Acquire("s", "a", campaign=True)],
-)
-def test_new_fields__need_their_feature_level(command):
-    assert LOG_CODEC.level_of(command) == HOLDERS_LEVEL

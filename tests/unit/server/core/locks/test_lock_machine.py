@@ -94,18 +94,15 @@ def test_leader_changed__every_session_has_its_own_full_ttl_again():
 
 
 @pytest.mark.parametrize(
-    ("level", "ttl_ms", "change_ms", "end_ms"),
+    ("ttl_ms", "change_ms", "end_ms"),
     [
-        (4, 60_000, 50_000, 110_000),
-        (5, 60_000, 50_000, 60_000),
-        (5, 60_000, 59_000, 63_000),
-        (5, 1_000, 900, 1_900),
+        (60_000, 50_000, 60_000),
+        (60_000, 59_000, 63_000),
+        (1_000, 900, 1_900),
     ],
 )
-def test_leader_changed__from_level_5_a_session_gets_only_a_grace_period(
-    level, ttl_ms, change_ms, end_ms
-):
-    world = World(sessions=1, ttl_ms=ttl_ms, level=level)
+def test_leader_changed__a_session_gets_only_a_grace_period(ttl_ms, change_ms, end_ms):
+    world = World(sessions=1, ttl_ms=ttl_ms)
     world.now_ms = change_ms
     world.machine.leader_changed(world.index + 1, change_ms)
     assert world.acquire(1)[1]["expires_in_ms"] == end_ms - change_ms
@@ -113,16 +110,6 @@ def test_leader_changed__from_level_5_a_session_gets_only_a_grace_period(
     assert world.machine.sessions == 1
     world.later(1)
     assert world.machine.sessions == 0
-
-
-def test_level_rises_to_5__a_session_keeps_the_expiry_that_its_client_was_given():
-    world = World(sessions=1, ttl_ms=60_000, level=4)
-    world.now_ms = 50_000
-    world.machine.leader_changed(world.index + 1, world.now_ms)
-    promised_ms = world.acquire(1)[1]["expires_in_ms"]
-    world.raise_level(5)
-    world.later(promised_ms - 1)
-    assert world.machine.sessions == 1
 
 
 def test_expiry_proposal_lost__is_proposed_again_after_a_delay():

@@ -1,8 +1,5 @@
 """Semaphores, upgrades, priorities, several locks at once, confirmation, cancel, break."""
 
-from base64 import b64decode
-from zlib import decompress
-
 import pytest
 
 from dss.server.core.locks import wait_queues as lines_module
@@ -409,42 +406,11 @@ def test_explain__shows_holders_their_waits_and_each_waiters_blockers():
 
 # --- snapshot versions --------------------------------------------------------------------
 
-VERSION_1 = (
-    b"eNqbxsjMxDBl6k0FA/zAcFG54Vl1ASBiIKzYaFG5EdGKjReVG4MV6zESVmyyqNwEavKkKQsTD08iwuWEVTByMRHh"
-    b"KcIqmLgYJ81gJOxjwioOiZwVnsPMMIOJcIgszD8scla8hZlxysKkQxOnUsN2ZjnGCQDH9XwW"
-)
-"""A version 1 snapshot, compressed with zlib and encoded as base64.
 
-Sessions 1 (twice) and 2 hold `a` shared. Sessions 3 (exclusive) and 4 (shared, owner `o`) wait for
-it. Session 3 holds `b`.
-"""
-
-
-def test_snapshot_of_version_1__restores_holds_and_waits():
-    world = World()
-    world.machine.restore(decompress(b64decode(VERSION_1)))
-    world.machine.check_invariants()
-    world.index, world.now_ms = 10, 100
-    held = world.machine.describe("a", 100)
-    assert [(each["label"], each["count"]) for each in held["holders"]] == [("w1", 2), ("w2", 1)]
-    assert [(each["label"], each["mode"]) for each in held["waiters"]] == [
-        ("w3", "exclusive"),
-        ("w4/o", "shared"),
-    ]
-    world.end(1)
-    assert world.wakes() == {}
-    world.end(2)
-    [wake] = world.machine.take_wakes()
-    assert (wake.index, wake.position, wake.body["token"]) == (3, 0, 4)
-    world.reload()
-    world.later(7_000)
-    assert world.machine.waiting == 0
-
-
-@pytest.mark.parametrize("version", [0, 4, 77])
+@pytest.mark.parametrize("version", [0, 1, 4, 77])
 def test_snapshot_of_an_unknown_version__is_refused_naming_the_version(version):
     data = bytearray(World(sessions=1).machine.snapshot())
-    assert data[1] == 2
+    assert data[1] == 3
     data[1] = version
     with pytest.raises(Exception, match=f"version {version}") as caught:
         LockMachine().restore(bytes(data))

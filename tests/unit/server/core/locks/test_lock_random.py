@@ -10,6 +10,7 @@ import msgspec
 import pytest
 from lock_model import Model
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.locks import deduplication as once_module
 from dss.server.core.locks import idempotency_keys as keys_module
 from dss.server.core.locks import machine as machine_module
@@ -58,6 +59,8 @@ class Run:
         self.random = random.Random(seed)
         self.machine = LockMachine()
         self.follower = LockMachine()
+        for machine in (self.machine, self.follower):
+            machine.set_level(0, 0, SERVED_LEVEL_MIN)
         self.model = Model()
         self.index = 0
         self.now_ms = 0
@@ -241,22 +244,11 @@ class Run:
             self.follower.leader_changed(self.index, self.now_ms)
             self.model.leader_changed(self.now_ms)
 
-    def raise_level(self) -> None:
-        self.index += 1
-        for machine in (self.machine, self.follower):
-            machine.set_level(self.index, self.now_ms, 2)
-            machine.check_invariants()
-        self.model.set_level(self.now_ms, 2)
-
 
 @pytest.mark.parametrize("seed", slow_after(15, range(60)))
 def test_random_commands_with_restores_and_leader_changes__results_match_the_model(seed):
-    """A third of the seeds run at the base level, a third at level 2, and a third switch midway."""
     run = Run(seed)
-    raised_at = (-1, 0, ENTRIES // 2)[seed % 3]
-    for entry in range(ENTRIES):
-        if entry == raised_at:
-            run.raise_level()
+    for _ in range(ENTRIES):
         run.step()
         if run.random.random() < 0.7:
             run.expire()

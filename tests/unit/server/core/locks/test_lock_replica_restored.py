@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.locks.commands import (
     KEYED_CODEC,
     LOG_CODEC,
@@ -147,15 +148,13 @@ def test_replica_restored_at_any_point__never_differs_and_every_wait_ends_once(s
     rng = random.Random(seed)
     leader, follower = LockMachine(), LockMachine()
     client = Client(rng, leader)
-    raised_at = (-1, 1, 120)[seed % 3]
+    for machine in (leader, follower):
+        machine.set_level(0, 0, SERVED_LEVEL_MIN)
     waiting: set[tuple[int, int]] = set()
     now_ms = 1_000
     for index in range(1, ENTRIES + 1):
         now_ms += rng.choice([0, 1, 20, 200, 1_500])
-        if index == raised_at:
-            leader.set_level(index, now_ms, 2)
-            follower.set_level(index, now_ms, 2)
-        elif rng.random() < 0.02:
+        if rng.random() < 0.02:
             leader.leader_changed(index, now_ms)
             follower.leader_changed(index, now_ms)
         else:

@@ -1,4 +1,4 @@
-"""Feature level 2: reservations expire, duplicates share a wait, and waits have global limits."""
+"""Reservations expire, duplicates share a wait, and waits have global limits."""
 
 import pytest
 from keyed_commands import NAMES, keyed
@@ -30,7 +30,7 @@ def withdrawn(world):
 
 
 def test_reservation_of_a_withdrawn_wait__expires_with_an_event():
-    world = World(sessions=3, ttl_ms=limits.SESSION_TTL_MS_MAX, level=2)
+    world = World(sessions=3, ttl_ms=limits.SESSION_TTL_MS_MAX)
     token = withdrawn(world)
     world.later(1)
     other = world.wait(3, wait_ms=30_000)
@@ -49,7 +49,7 @@ def test_reservation_of_a_withdrawn_wait__expires_with_an_event():
 
 
 def test_retry_before_the_reservation_expires__regains_its_position():
-    world = World(sessions=3, ttl_ms=limits.SESSION_TTL_MS_MAX, level=2)
+    world = World(sessions=3, ttl_ms=limits.SESSION_TTL_MS_MAX)
     token = withdrawn(world)
     world.later(1)
     world.wait(3, wait_ms=30_000)
@@ -62,7 +62,7 @@ def test_retry_before_the_reservation_expires__regains_its_position():
 
 
 def test_reservation_of_a_deadlock_victim__expires_too():
-    world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX, level=2)
+    world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX)
     world.token(1, "a")
     world.token(2, "b")
     world.wait(1, "b", wait_ms=30_000)
@@ -76,7 +76,7 @@ def test_reservation_of_a_deadlock_victim__expires_too():
 
 
 def test_session_ends_first__no_reservation_is_left_to_expire():
-    world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX, level=2)
+    world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX)
     withdrawn(world)
     world.end(1)
     world.end(2)
@@ -84,23 +84,8 @@ def test_session_ends_first__no_reservation_is_left_to_expire():
     assert world.machine.waits_bytes == 0
 
 
-def test_reservation_made_below_level_2__expires_only_after_the_level_is_raised():
-    world = World(sessions=2, ttl_ms=limits.SESSION_TTL_MS_MAX)
-    withdrawn(world)
-    world.later(10 * limits.SAVED_POSITION_TTL_MS)
-    [kept] = world.machine.describe_session(sid(2), world.now_ms)["kept"]
-    assert kept["lapses_in_ms"] is None
-    world.reload()
-    world.raise_level()
-    world.reload()
-    world.later(limits.SAVED_POSITION_TTL_MS - 1)
-    assert world.machine.expired_reservations == 0
-    world.later(1)
-    assert world.machine.expired_reservations == 1
-
-
 def test_too_many_reservations__the_oldest_is_dropped():
-    world = World(sessions=1, level=2)
+    world = World(sessions=1)
     for at in range(limits.SAVED_POSITIONS_MAX + 2):
         world.token(1, f"{at}", owner="holder")
         waiting = world.wait(1, f"{at}")
@@ -120,7 +105,7 @@ COMMANDS = [
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_duplicate_of_a_waiting_request__both_get_the_same_result(command):
-    world = World(sessions=2, level=2)
+    world = World(sessions=2)
     token = world.token(1)
     assert [world.do(command()), world.do(command())] == [PENDING] * 2
     first, second = world.index - 1, world.index
@@ -138,7 +123,7 @@ def test_duplicate_of_a_waiting_request__both_get_the_same_result(command):
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_new_request_of_the_same_owner__supersedes_both_duplicates(command):
-    world = World(sessions=2, level=2)
+    world = World(sessions=2)
     world.token(1)
     world.do(command())
     world.do(command())
@@ -153,7 +138,7 @@ def test_new_request_of_the_same_owner__supersedes_both_duplicates(command):
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_too_many_duplicates__the_oldest_is_superseded(command):
-    world = World(sessions=2, level=2)
+    world = World(sessions=2)
     world.token(1)
     for _ in range(limits.WAITER_REQUESTS_MAX):
         assert world.do(command()) == PENDING
@@ -167,7 +152,7 @@ def test_too_many_duplicates__the_oldest_is_superseded(command):
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("which", [0, 1])
 def test_node_of_one_duplicate_stops__the_other_keeps_waiting(command, which):
-    world = World(sessions=3, level=2)
+    world = World(sessions=3)
     token = world.token(1)
     world.do(command())
     world.do(command())
@@ -183,7 +168,7 @@ def test_node_of_one_duplicate_stops__the_other_keeps_waiting(command, which):
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_nodes_of_both_duplicates_stop__position_is_reserved_and_a_retry_is_executed(command):
-    world = World(sessions=2, level=2)
+    world = World(sessions=2)
     token = world.token(1)
     world.do(command())
     world.do(command())
@@ -199,7 +184,7 @@ def test_nodes_of_both_duplicates_stop__position_is_reserved_and_a_retry_is_exec
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_client_disconnects_from_one_node__its_retry_at_another_keeps_waiting(command):
-    world = World(sessions=2, level=2)
+    world = World(sessions=2)
     token = world.token(1)
     world.do(command())
     world.do(command())
@@ -211,7 +196,7 @@ def test_client_disconnects_from_one_node__its_retry_at_another_keeps_waiting(co
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_client_disconnects__its_wait_ends_and_a_later_retry_is_executed(command):
-    world = World(sessions=2, level=2)
+    world = World(sessions=2)
     token = world.token(1)
     world.do(command())
     assert world.do(Cancel(sid(2), "a", before_ms=1_000)) == (200, {"cancelled": True})
@@ -228,7 +213,7 @@ def test_client_disconnects__its_wait_ends_and_a_later_retry_is_executed(command
 
 def test_total_size_of_waits__is_bounded_and_freed_when_one_ends(monkeypatch):
     monkeypatch.setattr("dss.server.core.locks.wait_queues.WAITS_BYTES_MAX", 60_000)
-    world = World(sessions=4, level=2)
+    world = World(sessions=4)
     world.token(1, NAMES[0])
     assert world.do(AcquireMany(sid(2), NAMES, 1_000)) == PENDING
     assert 35_000 < world.machine.waits_bytes < 50_000
@@ -245,23 +230,8 @@ def test_total_size_of_waits__is_bounded_and_freed_when_one_ends(monkeypatch):
 
 def test_total_number_of_holds__is_bounded(monkeypatch):
     monkeypatch.setattr("dss.server.core.locks.wait_queues.HOLDS_MAX", 2)
-    world = World(sessions=3, level=2)
+    world = World(sessions=3)
     world.token(1, mode="shared")
     world.token(2, mode="shared")
     assert world.acquire(3, mode="shared")[0] == 429
     assert world.acquire(1, mode="shared")[0] == 200, "once more for the same holder"
-
-
-def test_below_level_2__the_new_limits_and_rules_do_not_apply(monkeypatch):
-    monkeypatch.setattr("dss.server.core.locks.wait_queues.WAITS_BYTES_MAX", 0)
-    monkeypatch.setattr("dss.server.core.locks.wait_queues.HOLDS_MAX", 0)
-    world = World(sessions=2)
-    token = world.token(1)
-    command = Acquire(sid(2), "a", "exclusive", 5_000, seq=1)
-    world.do(command)
-    world.do(command)
-    [wake] = world.wakes().values()
-    assert (wake.index, wake.body["code"]) == (world.index - 1, "superseded")
-    assert world.do(Cancel(sid(2), "a", before_ms=1_000)) == (200, {"cancelled": True})
-    assert world.wakes()[world.index - 1].body["code"] == "cancelled"
-    assert world.release(1, token)[0] == 200

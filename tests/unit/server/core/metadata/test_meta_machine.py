@@ -31,6 +31,12 @@ from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.queues.commands import Managed
 
 
+def new_machine() -> MetaMachine:
+    machine = MetaMachine()
+    machine.set_level(0, 0, FEATURE_LEVEL)
+    return machine
+
+
 def apply(machine: MetaMachine, *commands: Any) -> list[tuple[int, Any]]:
     """Apply the commands after a round trip through the codec, like a log entry."""
     payload = join_items(len(commands), [machine.codec.encode_item(1, c) for c in commands])
@@ -44,7 +50,7 @@ def row(*nodes: str) -> Partition:
 
 
 def test_two_swaps_of_one_term__the_first_wins_and_is_in_the_snapshot() -> None:
-    machine, restored = MetaMachine(), MetaMachine()
+    machine, restored = new_machine(), new_machine()
     assert b"store_roles" not in machine.snapshot()
     swaps = [StoreRoles(1, "a", "", "one"), StoreRoles(1, "b", "", "two"), StoreRoles(3, "b")]
     results = apply(machine, *map(SwapStoreRoles, swaps))
@@ -54,7 +60,7 @@ def test_two_swaps_of_one_term__the_first_wins_and_is_in_the_snapshot() -> None:
 
 
 def test_registered_twice__one_change() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     one = RegisterNode("queue-1", "queue", "aa")
     assert apply(machine, one) == [(200, {"version": 1})]
     assert apply(machine, one) == [(200, {"version": 1})]
@@ -62,7 +68,7 @@ def test_registered_twice__one_change() -> None:
 
 
 def test_other_incarnation__recorded_as_lost_disk_once_and_refused() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     apply(machine, RegisterNode("queue-1", "queue", "aa"))
     for _ in range(2):
         [(status, body)] = apply(machine, RegisterNode("queue-1", "queue", "bb"))
@@ -73,8 +79,7 @@ def test_other_incarnation__recorded_as_lost_disk_once_and_refused() -> None:
 
 
 def test_lock_node__becomes_a_member_by_announcing_its_address() -> None:
-    machine = MetaMachine()
-    machine.set_level(1, 1, FEATURE_LEVEL)
+    machine = new_machine()
     here, there = Address("here", 1, 2), Address("there", 1, 2)
     assert apply(machine, AnnounceAddress("queue-1", here))[0][0] == 404
     for version, address in ((1, here), (1, here), (2, there)):
@@ -88,8 +93,7 @@ def test_lock_node__becomes_a_member_by_announcing_its_address() -> None:
 
 
 def test_forget_node__frees_its_member_slot_unless_it_is_assigned_partitions() -> None:
-    machine = MetaMachine()
-    machine.set_level(1, 1, FEATURE_LEVEL)
+    machine = new_machine()
     for number in range(MEMBERS_MAX):
         apply(machine, RegisterNode(f"queue-{number}", "queue", "aa"))
     apply(machine, SetTable(0, (row("queue-0"),)))
@@ -102,7 +106,7 @@ def test_forget_node__frees_its_member_slot_unless_it_is_assigned_partitions() -
 
 
 def test_set_table__only_at_the_expected_version() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     first, other = (row("a", "b"), row("b", "a")), (row("b", "a"), row("b", "a"))
     assert apply(machine, SetTable(0, first))[0][0] == 200
     [(status, body)] = apply(machine, SetTable(0, other))
@@ -112,7 +116,7 @@ def test_set_table__only_at_the_expected_version() -> None:
 
 
 def test_set_table_with_invalid_rows__refused_and_unchanged() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     assert apply(machine, SetTable(0, (row("a", "a"),)))[0][0] == 422
     assert machine.version == 0
     apply(machine, SetTable(0, (row("a"), row("b"))))
@@ -121,7 +125,7 @@ def test_set_table_with_invalid_rows__refused_and_unchanged() -> None:
 
 
 def test_put_again__same_incarnation_and_new_version_only_on_change() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     [(status, body)] = apply(machine, PutQueue("jobs"))
     assert (status, body["created"]) == (201, True)
     made = machine.queues["jobs"]
@@ -134,7 +138,7 @@ def test_put_again__same_incarnation_and_new_version_only_on_change() -> None:
 
 
 def test_change_queue__updates_only_named_settings_and_creates_a_missing_queue() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     wanted = QueueSettings(visibility_ms=7, max_length=8)
     [(status, body)] = apply(machine, ChangeQueue("jobs", wanted, ("max_length",)))
     assert (status, body["created"]) == (201, True)
@@ -149,7 +153,7 @@ def test_change_queue__updates_only_named_settings_and_creates_a_missing_queue()
 
 
 def test_random_changes_with_restores__only_the_manager_changes_a_managed_setting() -> None:
-    rng, machine, names = random.Random(3), MetaMachine(), ("visibility_ms", "max_length")
+    rng, machine, names = random.Random(3), new_machine(), ("visibility_ms", "max_length")
     apply(machine, PutQueue("jobs"))
     for value in range(1, 300):
         managed = rng.choice([None, Managed("resource", names[:1]), Managed("resource", names)])
@@ -162,12 +166,10 @@ def test_random_changes_with_restores__only_the_manager_changes_a_managed_settin
         after = machine.queues["jobs"].settings
         assert {n for n in names if getattr(after, n) == value} == {*named} - {*kept, "managed"}
         assert after.managed == (managed if "managed" in named else before)
-    command = ChangeQueue("jobs", QueueSettings(managed=Managed("resource", ())))
-    assert machine.codec.level_of(command) == 6
 
 
 def test_deleted_and_recreated__higher_incarnation() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     apply(machine, PutQueue("jobs"))
     first = machine.queues["jobs"].incarnation
     assert apply(machine, DeleteQueue("jobs"))[0][0] == 200
@@ -178,7 +180,7 @@ def test_deleted_and_recreated__higher_incarnation() -> None:
 
 
 def test_too_many_queues__refused() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     apply(machine, *(PutQueue(f"q{number}") for number in range(QUEUES_MAX)))
     [(status, body)] = apply(machine, PutQueue("one-more"))
     assert (status, body["code"], len(machine.queues)) == (429, "too_many_queues", QUEUES_MAX)
@@ -187,7 +189,7 @@ def test_too_many_queues__refused() -> None:
 
 def test_random_commands_with_restores__replicas_stay_equal() -> None:
     rng = random.Random(7)
-    leader, follower = MetaMachine(), MetaMachine()
+    leader, follower = new_machine(), new_machine()
     seen = 0
     for _ in range(500):
         command = rng.choice(
@@ -210,21 +212,15 @@ def test_random_commands_with_restores__replicas_stay_equal() -> None:
         assert (leader.snapshot() != before) == (leader.version > seen)
         seen = leader.version
         if rng.random() < 0.05:
-            fresh = MetaMachine()
+            fresh = new_machine()
             fresh.restore(follower.snapshot())
             follower = fresh
         assert follower.snapshot() == leader.snapshot()
     assert msgspec.msgpack.decode(leader.snapshot())["version"] == leader.version > 50
 
 
-def test_new_settings__raise_the_feature_level_of_their_command() -> None:
-    level_of = MetaMachine().codec.level_of
-    assert level_of(PutQueue("a", QueueSettings(visibility_ms=5))) == 1
-    assert level_of(PutQueue("a", QueueSettings(paused=True))) == 3
-
-
 def test_ordered_setting__is_fixed_at_creation() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     apply(machine, PutQueue("a", QueueSettings(ordered=True)), PutQueue("b"))
     for name, ordered in (("a", False), ("b", True)):
         [(status, body)] = apply(machine, PutQueue(name, QueueSettings(ordered=ordered)))
@@ -234,7 +230,7 @@ def test_ordered_setting__is_fixed_at_creation() -> None:
 
 
 def test_unused_queue__not_deleted_once_it_was_changed() -> None:
-    machine = MetaMachine()
+    machine = new_machine()
     [(_, made)] = apply(machine, PutQueue("a"))
     apply(machine, PutQueue("a", QueueSettings(max_length=5)))
     [(status, body)] = apply(machine, ExpireQueue("a", made["version"]))

@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.machine import join_items
 from dss.server.core.metadata.commands import (
     MoveTable,
@@ -38,6 +39,7 @@ def row(*nodes: str, disk: str = "old") -> Partition:
 def placed() -> MetaMachine:
     """Return a machine with three registered nodes, two of which hold the two partitions."""
     machine = MetaMachine()
+    machine.set_level(0, 0, SERVED_LEVEL_MIN)
     apply(machine, *(RegisterNode(node, "queue", "old") for node in NODES))
     apply(machine, SetTable(0, (row("queue-1", "queue-2"), row("queue-2", "queue-1"))))
     assert not machine.bootstrapped
@@ -108,11 +110,8 @@ def test_spare_node_with_a_new_disk__the_table_is_unchanged() -> None:
     assert machine.members["queue-3"].incarnation == "new"
 
 
-def test_move_and_replace__need_level_3_and_snapshots_are_unchanged_until_used() -> None:
+def test_first_move__is_recorded_in_the_snapshot() -> None:
     machine = placed()
-    level_of = machine.codec.level_of
-    assert level_of(MoveTable(4, machine.table)) == level_of(ReplaceDisk("a", "b", "c")) == 3
-    assert level_of(SetTable(0, machine.table)) == 1
     assert "founded" not in msgspec.msgpack.decode(machine.snapshot())
     apply(machine, MoveTable(4, machine.table))
     assert msgspec.msgpack.decode(machine.snapshot())["founded"] is True

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.machine import join_items
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.commands import (
@@ -26,9 +27,9 @@ class Bench:
     result.
     """
 
-    def __init__(self, level: int = 3, **settings: Any) -> None:
+    def __init__(self, **settings: Any) -> None:
         self.machine = QueueMachine(3)
-        self.machine.set_level(0, 0, level)
+        self.machine.set_level(0, 0, SERVED_LEVEL_MIN)
         self.now_ms = 1_000
         self.version = 1
         self.do(Configure("jobs", 1, 1, QueueSettings(**settings)))

@@ -1,4 +1,4 @@
-"""A partition at feature level 4: spilled payloads, and bounded work however long a queue is."""
+"""Spilled payloads, and bounded work however long a queue is."""
 
 import random
 from itertools import islice
@@ -6,7 +6,7 @@ from itertools import islice
 import pytest
 from machine_bench import Bench, deliveries_of, restored, spill
 
-from dss.base.levels import PAYLOAD_FILES_LEVEL
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.common.internal_limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
 from dss.server.core.queues import commands as c
 from dss.server.core.queues import dead_letters, dedup, index, keys, receives, sends, settlements
@@ -83,10 +83,9 @@ def test_replica_that_spills_and_restarts__agrees_with_one_that_does_neither(see
         monkeypatch.setattr(module, name, value)
     rng, now_ms, files, read = random.Random(seed), 1, {}, 0
     steady, other = QueueMachine(0), QueueMachine(0)
+    for machine in (steady, other):
+        machine.set_level(0, now_ms, SERVED_LEVEL_MIN)
     for step in range(400):
-        if step in (0, 50):
-            for machine in (steady, other):
-                machine.set_level(0, now_ms, PAYLOAD_FILES_LEVEL if step else 3)
         now_ms += rng.choice([0, 0, 1, 5, 40])
         commands = [any_command(rng, steady, step + 1) for _ in range(rng.randint(1, 2))]
         results = other.apply(1, now_ms, commands)
@@ -98,7 +97,7 @@ def test_replica_that_spills_and_restarts__agrees_with_one_that_does_neither(see
         for queue in QUEUES:
             assert other.stats(queue) == steady.stats(queue)
             assert other.oldest_dead(queue, 3) == steady.oldest_dead(queue, 3)
-        if other.can_spill and rng.random() < 0.3:
+        if rng.random() < 0.3:
             files |= spill(other)
         if rng.random() < 0.1:
             steady.check_invariants()
@@ -110,7 +109,7 @@ def test_replica_that_spills_and_restarts__agrees_with_one_that_does_neither(see
 
 
 def test_snapshot__has_the_buffered_payloads_and_not_the_spilled_ones():
-    bench = Bench(PAYLOAD_FILES_LEVEL)
+    bench = Bench()
     bench.send(b"spilled")
     spill(bench.machine)
     bench.send(b"buffered")
@@ -121,7 +120,7 @@ def test_snapshot__has_the_buffered_payloads_and_not_the_spilled_ones():
 
 
 def test_dead_letter_headers__are_added_to_a_spilled_payload_and_removed_by_a_redrive():
-    bench = Bench(PAYLOAD_FILES_LEVEL, dead_letter_queue="failed")
+    bench = Bench(dead_letter_queue="failed")
     bench.do(c.Configure("failed", 2, 2, c.QueueSettings()))
     bench.send(b"1", headers={"trace": "t"})
     payload = spill(bench.machine)[1]
@@ -141,7 +140,7 @@ def test_dead_letter_headers__are_added_to_a_spilled_payload_and_removed_by_a_re
 
 def backlog(count=BACKLOG, **options):
     """Return a machine that has just restarted with `count` spilled messages, sent at time 1."""
-    machine = Bench(PAYLOAD_FILES_LEVEL).machine
+    machine = Bench().machine
     send = c.SendWithOptions("jobs", 1, (c.MessageWithOptions(c.Message(b""), **options),) * 1_000)
     machine.apply(1, 1, [send] * (count // 1_000))
     spill(machine)
@@ -214,7 +213,7 @@ def test_page_of_many_dead_letters__reads_only_the_blocks_of_that_page(work):
 
 
 def test_few_dead_letters_among_many_messages__a_redrive_reads_only_their_rows(work):
-    machine = Bench(PAYLOAD_FILES_LEVEL, dead_letter_queue="failed").machine
+    machine = Bench(dead_letter_queue="failed").machine
     machine.apply(1, 1, [c.Configure("failed", 2, 2, c.QueueSettings())])
     mixed = [c.SendBodies("jobs", 1, [b"job"]), c.SendBodies("failed", 2, [b""] * 1_000)] * 10
     *_, (_, leased) = machine.apply(1, 1, [*mixed, c.Receive("jobs", 10)])
@@ -226,7 +225,7 @@ def test_few_dead_letters_among_many_messages__a_redrive_reads_only_their_rows(w
 
 def test_payload_of_a_replica_that_restored_before_a_redrive__has_no_dead_letter_headers() -> None:
     first = QueueMachine(0)
-    first.set_level(0, 0, 3)
+    first.set_level(0, 0, SERVED_LEVEL_MIN)
     first.apply(
         1,
         1,
@@ -238,13 +237,14 @@ def test_payload_of_a_replica_that_restored_before_a_redrive__has_no_dead_letter
             c.Reject("jobs", ((1, 1),)),
         ],
     )
-    first = restored(first)  # A snapshot of format 3 puts the headers into the payload.
+    [(_, [moved])] = restored(first).apply(2, 2, [c.Receive("failed")])
+    assert moved.headers
+    # A snapshot of format 3 has these headers inside the payload.
+    [payload] = c.encode_payloads([c.Message(b"x", headers=moved.headers)])
     first.apply(2, 2, [c.Redrive("failed")])
-    second = restored(first)
-    second.set_level(3, 3, PAYLOAD_FILES_LEVEL)
-    second.payloads.evict(1)
-    [(_, [delivered])] = second.apply(4, 4, [c.Receive("jobs")])
-    assert with_payload(delivered, first.payloads.get([1])[0]).headers is None
+    first.payloads.evict(1)
+    [(_, [delivered])] = first.apply(3, 3, [c.Receive("jobs")])
+    assert with_payload(delivered, payload).headers is None
 
 
 def test_many_different_deadlines__one_entry_processes_a_limited_number():

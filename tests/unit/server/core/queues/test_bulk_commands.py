@@ -65,23 +65,8 @@ def test_random_commands__match_their_expanded_form(seed, monkeypatch):
     assert bulk.stats("jobs")["acked"] > 20
 
 
-def test_below_level_3__batches_are_sent_as_individual_messages():
-    async def scenario(setting):
-        async with connect(setting.urls[0]) as client:
-            queue = client.queue("q")
-            await queue.create()
-            await queue.send_many(range(20))
-            messages = await queue.receive(20)
-            assert [(one.body, one.token) for one in messages] == [(n, None) for n in range(20)]
-            await queue.ack(*messages)
-
-    run_with_queue_servers(scenario, level=2)
-
-
-def test_batch_commands__need_level_3_and_are_bounded():
+def test_batch_commands__are_bounded():
     codec = c.queue_codec()
-    assert codec.level_of(c.SendBodies("q", 1, [b""])) == 3
-    assert codec.level_of(c.AckRanges("q", ((1, 1),))) == 3
     with pytest.raises(Invalid, match="more than 1000"):
         codec.decode_args(
             "ack_runs", msgspec.msgpack.encode({"queue": "q", "runs": [[1, 600]] * 2})

@@ -23,7 +23,6 @@ from dss.server.core.queues.commands import (
     Settled,
     decode_payload,
 )
-from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.records import CAUSES
 
 
@@ -249,36 +248,9 @@ def test_unusable_dead_letter_queue__the_dead_letter_stays(target: str) -> None:
     assert (status, body["code"]) == expected[target]
 
 
-def test_dead_lettered_below_level_3__the_oldest_goes_first(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX", 1)
-    bench = Bench(level=2, max_deliveries=1)
-    bench.send(b"1", b"2")
-    for one in reversed(bench.receive(2)):
-        bench.do(Nack("jobs", deliveries_of(one)))
-    restored = QueueMachine(3)
-    restored.restore(bench.machine.snapshot())
-    for machine in (bench.machine, restored):
-        machine.set_level(9, bench.now_ms, 3)
-    assert restored.snapshot() == bench.machine.snapshot()
-    bench.do(DropDead("jobs"))
-    assert [letter[0] for letter in letters(bench)] == [b"2"]
-
-
-def test_dead_lettered_below_level_3__has_no_time_or_cause_after_the_upgrade() -> None:
-    bench = Bench(level=2, max_deliveries=1)
-    bench.send(b"1")
-    bench.do(Nack("jobs", deliveries_of(*bench.receive())))
-    bench.machine.set_level(9, bench.now_ms, 3)
-    assert letters(bench) == [(b"1", 1, 0, 0, "")]
-    assert bench.do(Redrive("jobs"))[1].count == 1
-
-
-@pytest.mark.parametrize("level", [3, 4])
 @pytest.mark.parametrize("ending", ["nack", "lease expiry", "release"])
-def test_ttl_expires_after_a_failed_attempt__a_dead_letter_from_level_4_on(level, ending):
-    bench = Bench(level, visibility_ms=100)
+def test_ttl_expires_after_a_failed_attempt__a_dead_letter(ending):
+    bench = Bench(visibility_ms=100)
     bench.send_with_options(b"task", ttl_ms=1_000)
     delivery = deliveries_of(*bench.receive())
     if ending == "nack":
@@ -288,7 +260,7 @@ def test_ttl_expires_after_a_failed_attempt__a_dead_letter_from_level_4_on(level
     bench.now_ms += 2_000
     assert bench.receive() == []
     found = [(CAUSES[cause], reason) for *_, cause, reason in letters(bench)]
-    if level == 4 and ending != "release":
+    if ending != "release":
         assert found == [("ttl", "expired after a failed attempt")]
     else:
         assert (found, bench.stats()["lapsed"]) == ([], 1)

@@ -1,6 +1,5 @@
 """A message keeps the reason and the report of its last failed attempt."""
 
-import msgspec
 import pytest
 from machine_bench import Bench, deliveries_of, restored
 
@@ -14,7 +13,7 @@ from dss.server.core.queues.commands import (
     Reject,
     Release,
 )
-from dss.server.core.queues.records import EXPIRED, NACKED, NO_FAILURE, Failure
+from dss.server.core.queues.records import EXPIRED, NACKED, Failure
 from dss.server.core.queues.reports import FailureReport
 
 REPORT = FailureReport("x" * 4_000, "shop", "web-1", 7)
@@ -27,7 +26,7 @@ def failures(bench: Bench, queue: str = "jobs") -> list[Failure]:
 
 
 def test_retry__keeps_its_last_failure_until_the_next_one() -> None:
-    bench = Bench(5, visibility_ms=100)
+    bench = Bench(visibility_ms=100)
     bench.send(b"1")
     bench.do(Fail("jobs", deliveries_of(*bench.receive()), 50, "no route", REPORT))
     bench.now_ms += 60
@@ -43,7 +42,7 @@ def test_retry__keeps_its_last_failure_until_the_next_one() -> None:
 
 def test_backlog_of_distinct_failures__stops_storing_reasons(monkeypatch) -> None:
     monkeypatch.setattr("dss.server.core.queues.settlements.RETRY_FAILURES_MAX", 3)
-    bench = Bench(5)
+    bench = Bench()
     bench.send(*[b"1"] * 20)
     for number, one in enumerate(bench.receive(20)):
         bench.do(Fail("jobs", deliveries_of(one), 0, f"order {number}", REPORT))
@@ -54,22 +53,8 @@ def test_backlog_of_distinct_failures__stops_storing_reasons(monkeypatch) -> Non
     assert failures(bench)[0] == Failure(NACKED, "again")
 
 
-def test_level_4__ignores_reports_and_keeps_its_snapshot_format() -> None:
-    snapshots = []
-    for report in (REPORT, None):
-        bench = Bench(4)
-        bench.send(b"1", b"2")
-        first, second = bench.receive(2)
-        bench.do(Fail("jobs", deliveries_of(first), 0, "no route", report))
-        bench.do(Reject("jobs", deliveries_of(second), "bad", report))
-        assert failures(bench)[0] == NO_FAILURE
-        snapshots.append(bench.machine.snapshot())
-    assert snapshots[0] == snapshots[1]
-    assert msgspec.msgpack.encode([[3, "bad", False, None, 0], 1]) in snapshots[0]
-
-
 def test_one_traceback_with_many_reasons__is_stored_once() -> None:
-    bench = Bench(5)
+    bench = Bench()
     bench.send(*[b"1"] * 20)
     other = FailureReport("another stack")
     for number, one in enumerate(bench.receive(20)):
@@ -82,7 +67,7 @@ def test_one_traceback_with_many_reasons__is_stored_once() -> None:
 
 @pytest.mark.parametrize("holder", ["jobs", "failed"])
 def test_dead_letter__keeps_its_report_until_a_redrive(holder: str) -> None:
-    bench = Bench(5, max_deliveries=1, dead_letter_queue=None if holder == "jobs" else holder)
+    bench = Bench(max_deliveries=1, dead_letter_queue=None if holder == "jobs" else holder)
     bench.do(Configure("failed", 1, 1, QueueSettings()))
     bench.send(b"1")
     bench.do(Fail("jobs", deliveries_of(*bench.receive()), 0, "no route", REPORT))
@@ -94,7 +79,7 @@ def test_dead_letter__keeps_its_report_until_a_redrive(holder: str) -> None:
 
 
 def test_release_reason__keeps_the_report_and_ends_with_the_next_release() -> None:
-    bench = Bench(6)
+    bench = Bench()
     bench.send(b"1")
     bench.do(Fail("jobs", deliveries_of(*bench.receive()), 0, "no route", REPORT))
     bench.do(Release("jobs", deliveries_of(*bench.receive())))
@@ -106,7 +91,7 @@ def test_release_reason__keeps_the_report_and_ends_with_the_next_release() -> No
 
 def test_distinct_release_reasons__leave_capacity_for_failures(monkeypatch) -> None:
     monkeypatch.setattr("dss.server.core.queues.settlements.RETRY_FAILURES_MAX", 4)
-    bench = Bench(6)
+    bench = Bench()
     bench.send(*[b"1"] * 9)
     first, *others = bench.receive(9)
     for number, one in enumerate(others):

@@ -13,7 +13,7 @@ HOUR_MS = 3_600_000
 
 def bench_with(keys="", **settings):
     """Return a queue with one message for each character of `keys`. "-" means no key."""
-    bench = Bench(5, visibility_ms=HOUR_MS, **settings)
+    bench = Bench(visibility_ms=HOUR_MS, **settings)
     if keys:
         send(bench, keys)
     return bench
@@ -118,7 +118,7 @@ def test_more_refills_than_one_entry_handles__continue_in_the_next():
 
 def test_refills_of_several_queues__share_one_limit_and_the_longest_wait_ends_first(monkeypatch):
     monkeypatch.setattr("dss.server.core.queues.partition.DUE_ITEMS_MAX", 4)
-    bench = Bench(5)
+    bench = Bench()
     for name in "zxy":
         bench.do(c.Configure(name, 1, 1, c.QueueSettings(fair=True, key_rate=Rate(1))))
         bench.do(c.Send(name, 1, tuple(c.Message(b"x", key=key) for key in "aabbcc")))

@@ -3,7 +3,6 @@
 import pytest
 from machine_bench import Bench, deliveries_of, restored, spill
 
-from dss.base.levels import HISTORY_LEVEL
 from dss.server.core.queues import commands as c
 from dss.server.core.queues import endings, machine
 from dss.server.core.queues.endings import CANCELLED, FAILED, SUCCEEDED, Ending
@@ -17,7 +16,7 @@ HOUR_MS = 3_600_000
 
 def with_history(**settings) -> Bench:
     """Return a bench at log time 1,000, whose Unix time is log time plus EPOCH_MS."""
-    bench = Bench(HISTORY_LEVEL, history_ms=HOUR_MS, **settings)
+    bench = Bench(history_ms=HOUR_MS, **settings)
     bench.do(c.SetClock(EPOCH_MS + bench.now_ms))
     return bench
 
@@ -205,7 +204,7 @@ def test_cancelled_lease_that_is_rejected__can_be_redriven_and_retried():
 
 def test_ending_that_a_redrive_has_outdated__is_not_reported_after_its_successor(monkeypatch):
     monkeypatch.setattr(endings, "GENERATION_ENDINGS", 4)
-    bench = Bench(HISTORY_LEVEL, dead_letter_queue="dead")
+    bench = Bench(dead_letter_queue="dead")
     bench.do(c.Configure("dead", 1, 1, c.QueueSettings()))
     sequence = send(bench)
     bench.do(c.Reject("jobs", lease(bench)))

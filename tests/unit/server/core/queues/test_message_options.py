@@ -199,19 +199,13 @@ def test_tokens__rise_from_delivery_to_delivery() -> None:
             else Ack("jobs", deliveries_of(one))
         )
     assert tokens == [1, 2, 3]
-    old = Bench(level=2)
-    old.send(b"1")
-    assert old.receive()[0].token == 0
 
 
-@pytest.mark.parametrize(("level", "given"), [(2, 3), (3, 1)])
-def test_byte_limit_of_a_receive__counts_headers_and_keys_from_level_3(
-    level: int, given: int
-) -> None:
-    bench = Bench(level=level)
+def test_byte_limit_of_a_receive__counts_headers_and_keys() -> None:
+    bench = Bench()
     bench.send(b"1", b"2", b"3", headers={"trace": "ü" * 400}, key="k" * 200)
     receive = Receive("jobs", 3, None, 2_000)
     status, taken = bench.do(receive)
-    assert (status, len(taken)) == (200, given)
+    assert (status, len(taken)) == (200, 1)
     bench.do(Nack("jobs", deliveries_of(*taken)))
-    assert len(bench.do(receive)[1]) == given
+    assert len(bench.do(receive)[1]) == 1

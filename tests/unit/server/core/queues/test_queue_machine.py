@@ -2,10 +2,10 @@
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from dss.base.errors import Invalid
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.base.limits import MIB, RECEIVE_BYTES_MAX
 from dss.server.common.internal_limits import DUE_ITEMS_MAX, EXPIRY_RETRY_MS
 from dss.server.core.machine import join_items
@@ -38,6 +38,7 @@ class Bench:
 
     def __init__(self, **settings: Any) -> None:
         self.machine = QueueMachine(3)
+        self.machine.set_level(0, 0, SERVED_LEVEL_MIN)
         self.now_ms = 1_000
         self.do(Configure("jobs", 1, 1, QueueSettings(**settings)))
 
@@ -193,9 +194,8 @@ def test_released_message__keeps_its_position_and_counts_no_attempt() -> None:
     assert bench.stats()["dead"] == 1, "an expired lease counts as an attempt"
 
 
-def one_attempt_at_level(level: int) -> Bench:
+def one_attempt() -> Bench:
     bench = Bench(max_deliveries=1, visibility_ms=100)
-    bench.machine.set_level(1, bench.now_ms, level)
     bench.send(b"1")
     return bench
 
@@ -215,17 +215,12 @@ def deliver_until_dead(bench: Bench, commands_for=lambda deliveries: ()) -> list
 
 
 def test_provisional_leases_expire__they_have_their_own_limit_until_a_redrive() -> None:
-    bench = one_attempt_at_level(5)
+    bench = one_attempt()
     for _ in range(2):
         seen = deliver_until_dead(bench, lambda held: [Extend("jobs", held, 100)])
         expected = [(1, lost, 0) for lost in range(LOST_LEASES_MAX + 1)]
         assert [(one.tries, one.lost_leases, one.interruptions) for one in seen] == expected
         bench.do(Redrive("jobs"))
-
-
-def test_provisional_lease_below_level_5__counts_as_an_attempt() -> None:
-    [one] = deliver_until_dead(one_attempt_at_level(4))
-    assert one.lost_leases is None
 
 
 @pytest.mark.parametrize("nacks", [False, True])
@@ -236,11 +231,11 @@ def test_last_attempt_fails__at_most_one_final_delivery(final_delivery, tries, n
         if nacks:
             yield Nack("jobs", held, 60_000)
 
-    assert [one.tries for one in deliver_until_dead(one_attempt_at_level(5), fail)] == tries
+    assert [one.tries for one in deliver_until_dead(one_attempt(), fail)] == tries
 
 
 def test_interrupted_again_and_again__eventually_uses_an_attempt() -> None:
-    bench = one_attempt_at_level(5)
+    bench = one_attempt()
     seen = deliver_until_dead(bench, lambda held: [Release("jobs", held, interrupted=True)])
     assert [one.interruptions for one in seen] == list(range(INTERRUPTIONS_MAX + 1))
 
@@ -256,32 +251,6 @@ def test_released_on_the_last_attempt__not_dead_until_the_next_one_fails() -> No
     assert (one.deliveries, one.tries) == (4, 3)
     bench.do(Nack("jobs", (key(one),)))
     assert bench.stats()["dead"] == 1
-
-
-@pytest.mark.parametrize(
-    ("level", "format_", "fields"), [(1, 1, [6, 6, 6]), (2, 2, [6, 6, 6]), (3, 3, [7, 7, 11])]
-)
-def test_snapshot__in_the_format_that_nodes_of_its_level_read(
-    level: int, format_: int, fields: list[int]
-) -> None:
-    bench = Bench(max_deliveries=1)
-    if level > 1:
-        bench.machine.set_level(2, bench.now_ms, level)
-    bench.send(b"leased", b"dead", b"ready")
-    bench.do(Nack("jobs", (key(bench.receive(2)[1]),)))
-    state = msgspec.msgpack.decode(bench.machine.snapshot())
-    [queue] = state[2]
-    records, dead = queue[5:7]
-    assert (state[0], len(state)) == (format_, {1: 3, 2: 4, 3: 5}[level])
-    assert [len(record) for record in records + dead] == fields
-    assert (len(queue), len(queue[4])) == ((8, 14) if level == 3 else (7, 7))
-    copy = QueueMachine(3)
-    copy.restore(bench.machine.snapshot())
-    copy.check_invariants()
-    assert (copy.level, copy.snapshot()) == (level, bench.machine.snapshot())
-    copy.set_level(3, bench.now_ms, 3)
-    bench.machine.set_level(3, bench.now_ms, 3)
-    assert copy.snapshot() == bench.machine.snapshot(), "each delivery so far was an attempt"
 
 
 def test_due__returns_one_expire_until_an_entry_is_applied() -> None:

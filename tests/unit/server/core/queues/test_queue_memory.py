@@ -7,9 +7,9 @@ import pytest
 from machine_bench import Bench, spill
 from msgspec.structs import replace
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.machine import join_items
 from dss.server.core.queues import commands as c
-from dss.server.core.queues import sends
 from dss.server.core.queues.blocks import Block
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.queue import Queue
@@ -46,11 +46,10 @@ def apply(machine, command, log_ms=10**9):
     return body
 
 
-def machine_with(level=5, **settings):
+def machine_with(**settings):
     machine = QueueMachine(0)
-    machine.set_level(0, 0, level)
-    if level >= c.SetClock.since_level:
-        apply(machine, c.SetClock(1_800_000_000_000))
+    machine.set_level(0, 0, SERVED_LEVEL_MIN)
+    apply(machine, c.SetClock(1_800_000_000_000))
     apply(machine, c.Configure("q", 1, 1, c.QueueSettings(**settings)))
     return machine
 
@@ -84,21 +83,15 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("level", smoke_first(1, [5, 4, 3]))
-@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("ordered", smoke_first(1, [False, True]))
 @pytest.mark.parametrize("kind", KINDS)
-def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(
-    allocated, kind, ordered, level
-):
-    machine = machine_with(level, ordered=ordered)
+def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(allocated, kind, ordered):
+    machine = machine_with(ordered=ordered)
     allocated()
     send_all(machine, KINDS[kind])
     taken = allocated()
     assert taken <= machine.memory_bytes < 2 * taken
-    if level == 3:
-        assert 0.8 < machine.memory_of("q") / machine.memory_bytes < 1.2
-    else:
-        assert machine.memory_of("q") == machine.memory_bytes - machine.payloads.memory
+    assert machine.memory_of("q") == machine.memory_bytes - machine.payloads.memory
 
 
 @pytest.mark.parametrize("fate", ["leased", "retried", "dead", "half dead", "moved"])
@@ -227,25 +220,6 @@ def test_dedup_ids__expire_although_no_further_send_arrives():
     assert (bench.machine.memory_bytes, bench.machine.next_due_ms()) == (0, None)
 
 
-@pytest.mark.parametrize(
-    "limit", ["PARTITION_BYTES_MAX", "PARTITION_MESSAGES_MAX", "DEDUP_IDS_MAX"]
-)
-@pytest.mark.parametrize(("level", "accepted"), [(3, [8, 0]), (4, [10, 10])])
-def test_partition_limits__apply_only_below_level_4(monkeypatch, limit, level, accepted):
-    monkeypatch.setattr(sends, limit, 8)
-    bench = Bench(level)
-
-    def count_accepted(queue):
-        bench.do(c.Configure(queue, 1, 1, c.QueueSettings()))
-        messages = (c.MessageWithOptions(c.Message(b"1"), dedup_id=str(at)) for at in range(10))
-        return sum(bench.do(c.SendWithOptions(queue, 1, (one,)))[0] == 200 for one in messages)
-
-    assert [count_accepted("jobs"), count_accepted("other")] == accepted
-    assert bench.send_with_options(b"1", dedup_id="0").duplicates == (0,), (
-        "a retry needs no capacity"
-    )
-
-
 @pytest.mark.parametrize("per_key", smoke_first(1, [1, 2, 100]))
 @pytest.mark.parametrize("unique", [False, True])
 def test_estimate_of_a_fair_queue__covers_keys_ids_and_later_buckets(allocated, per_key, unique):
@@ -281,7 +255,7 @@ def test_empty_queues__are_cheap_and_accounted_before_and_after_a_restart(
     machines, settings = [QueueMachine(each) for each in range(32)], c.QueueSettings(**options)
     allocated()
     for machine in machines:
-        machine.set_level(0, 0, 6)
+        machine.set_level(0, 0, SERVED_LEVEL_MIN)
         for number in range(1_000, 1_100):
             name = f"customer-{number}"
             apply(machine, c.Configure(name, number, number, settings, 0))

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.machine import join_items
 from dss.server.core.queues.commands import (
     Ack,
@@ -73,7 +74,7 @@ class Run:
         self.sent: dict[int, bytes] = {}
         settings = QueueSettings(visibility_ms=VISIBILITY_MS, max_deliveries=MAX_DELIVERIES)
         for machine in self.machines:
-            machine.set_level(1, self.now_ms, 3)
+            machine.set_level(1, self.now_ms, SERVED_LEVEL_MIN)
         self.do(Configure("q", 1, 1, settings))
 
     def do(self, command: Any) -> Any:

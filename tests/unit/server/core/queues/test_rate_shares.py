@@ -10,24 +10,21 @@ from dss.server.core.queues import controls
 from dss.server.core.queues.commands import (
     Ack,
     ChangeKey,
-    Configure,
     Extend,
     KeySettings,
     Message,
     Pause,
-    QueueSettings,
     Rate,
     Receive,
     Release,
     Send,
 )
-from dss.server.core.queues.snapshots import decode_state
 from helpers.marks import slow_after
 
 
 def starts_of(rate, tenants, end_ms, slots=1_000, batch=1):
     """Return the (time, key) of each start. A tenant is (task duration, share of expired tasks)."""
-    machine, rng = Bench(6, fair=True, rate=rate, visibility_ms=10**7).machine, random.Random(0)
+    machine, rng = Bench(fair=True, rate=rate, visibility_ms=10**7).machine, random.Random(0)
     starts, acks, now_ms = [], defaultdict(list), 1_000
 
     def do(command):
@@ -74,7 +71,7 @@ def test_tenant_with_only_expired_tasks__does_not_hold_up_another():
 
 @pytest.mark.parametrize("limit", ["rate", "key_rate"])
 def test_late_or_repeated_refund_or_expired_lease__allows_no_extra_start(limit):
-    bench = Bench(6, fair=True, visibility_ms=1_500, **{limit: Rate(1)})
+    bench = Bench(fair=True, visibility_ms=1_500, **{limit: Rate(1)})
     bench.send(b"1", b"2", b"3", key="a")
     refund = Release("jobs", deliveries_of(*bench.receive()), unstarted=True)
     bench.do(refund)
@@ -88,21 +85,20 @@ def test_late_or_repeated_refund_or_expired_lease__allows_no_extra_start(limit):
     assert not bench.receive()
 
 
-@pytest.mark.parametrize(("level", "interruptions"), [(5, 1), (6, 0)])
-def test_expired_lease_of_a_draining_worker__is_an_attempt_but_no_crash(level, interruptions):
-    bench, receive = Bench(level), Receive("jobs", provisional=True)
+def test_expired_lease_of_a_draining_worker__is_an_attempt_but_no_crash():
+    bench, receive = Bench(), Receive("jobs", provisional=True)
     bench.send(b"")
     lease = deliveries_of(*bench.do(receive)[1])
     bench.do(Extend("jobs", lease, 10, started=True, draining=True))
     bench.do(Extend("jobs", lease, 10))
     bench.now_ms += 10
     [one] = bench.do(receive)[1]
-    assert (one.tries, one.lost_leases, one.interruptions) == (2, 0, interruptions)
+    assert (one.tries, one.lost_leases, one.interruptions) == (2, 0, 0)
 
 
 @pytest.mark.parametrize("key", [None, "a"])
 def test_timed_pause__shortens_no_other_pause(key):
-    bench = Bench(6, fair=key is not None)
+    bench = Bench(fair=key is not None)
     bench.send(b"1", b"2", key="a")
     for duration_ms in (500, 10):
         bench.do(Pause("jobs", duration_ms, key))
@@ -120,7 +116,7 @@ def test_timed_pause__shortens_no_other_pause(key):
 def test_timed_pauses_and_settings_of_keys__have_separate_bounds(monkeypatch):
     monkeypatch.setattr(controls, "KEY_OVERRIDES_MAX", 1)
     monkeypatch.setattr(controls, "KEY_PAUSES_MAX", 1)
-    bench = Bench(6, fair=True)
+    bench = Bench(fair=True)
 
     def set_paused(key, paused=True):
         return bench.do(ChangeKey("jobs", key, KeySettings(paused), ("paused",)))[0]
@@ -128,9 +124,3 @@ def test_timed_pauses_and_settings_of_keys__have_separate_bounds(monkeypatch):
     assert [bench.do(Pause("jobs", 10, key))[0] for key in "aab"] == [200, 200, 409]
     assert list(map(set_paused, "cca")) == [200, 200, 409]
     assert (set_paused("c", False), set_paused("d")) == (200, 200)
-
-
-def test_fair_queue_at_level_5__stores_its_key_meter_in_every_partition():
-    bench = Bench(5)
-    bench.do(Configure("away", 2, 2, QueueSettings(fair=True), home=0))
-    assert decode_state(bench.machine.snapshot()).queues[0].flow.key_meter is not None

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.queues.commands import Ack, Configure, Message, QueueSettings, Receive, Send
 from dss.server.core.queues.machine import QueueMachine
 
@@ -17,7 +18,7 @@ def test_delayed_messages_and_a_queue_that_never_drains__the_estimate_follows_th
     jitter_steps, stalls
 ):
     machine, rng = QueueMachine(0), random.Random(1)
-    machine.set_level(0, 0, 4)
+    machine.set_level(0, 0, SERVED_LEVEL_MIN)
     machine.apply(1, 1, [Configure("q", 1, 1, QueueSettings())])
     due_ms = {}
     for step in range(1, 600):

@@ -1,4 +1,4 @@
-"""Which receipt numbers a partition accepts, below and from feature level 4."""
+"""Which receipt numbers a partition accepts."""
 
 import msgspec
 import pytest
@@ -34,7 +34,7 @@ def receive(bench, secret, count=1):
 
 @settlements
 def test_lease_with_a_secret__accepts_no_other_number(settle):
-    bench = Bench(4)
+    bench = Bench()
     bench.send(b"a", b"b")
     [mine], [other] = receive(bench, ALICE), receive(bench, BOB)
     for guess in (0, mine.deliveries, mine.token, other.receipt_number, ALICE + 1, 2**64 - 1):
@@ -45,7 +45,7 @@ def test_lease_with_a_secret__accepts_no_other_number(settle):
 
 @settlements
 def test_ended_lease__accepts_neither_its_secret_nor_0(settle):
-    bench = Bench(4, visibility_ms=100)
+    bench = Bench(visibility_ms=100)
     bench.send(b"a")
     receive(bench, ALICE)
     bench.now_ms += 100
@@ -54,21 +54,8 @@ def test_ended_lease__accepts_neither_its_secret_nor_0(settle):
     assert (again.deliveries, bench.do(settle(1, ALICE))) == (2, STALE)
 
 
-@settlements
-def test_lease_from_level_3__keeps_its_receipt_at_level_4(settle):
-    bench = Bench(3)
-    bench.send(b"a")
-    bench.do(c.Release("jobs", deliveries_of(*receive(bench, BOB))))
-    [taken] = receive(bench, ALICE)
-    assert (taken.secret, taken.receipt_number) == (0, 2)
-    bench.machine.set_level(1, bench.now_ms, 4)
-    assert bench.do(c.Extend("jobs", ((1, 2),), 60_000)) == DONE
-    assert bench.do(settle(1, ALICE)) == bench.do(settle(1, 1)) == STALE
-    assert bench.do(settle(1, 2)) == DONE
-
-
 def test_one_ack_for_several_receives__checks_each_message():
-    bench = Bench(4)
+    bench = Bench()
     bench.send(*[b"x"] * 9)
     taken = [*receive(bench, ALICE, 3), *receive(bench, 0, 3), *receive(bench, BOB, 3)]
     result = bench.do(c.AckReceiptRanges("jobs", ((2, 8, ALICE),)))
@@ -78,7 +65,7 @@ def test_one_ack_for_several_receives__checks_each_message():
 
 
 def test_spilled_message__is_delivered_with_its_secret():
-    bench = Bench(4)
+    bench = Bench()
     bench.send(b"a")
     payloads = spill(bench.machine)
     [taken] = receive(bench, ALICE)
@@ -88,7 +75,7 @@ def test_spilled_message__is_delivered_with_its_secret():
 
 
 def test_restore_from_a_backup__ends_leases_that_have_secrets():
-    bench = Bench(4)
+    bench = Bench()
     bench.send(b"a")
     receive(bench, ALICE)
     bench.machine.reset_for_restore(bench.now_ms, 1_000)
@@ -97,9 +84,8 @@ def test_restore_from_a_backup__ends_leases_that_have_secrets():
     assert bench.do(c.Ack("jobs", ((1, ALICE),))) == STALE
 
 
-def test_range_ack__needs_level_4_and_is_bounded():
+def test_range_ack__is_bounded():
     codec = c.queue_codec()
-    assert codec.level_of(c.AckReceiptRanges("q", ((1, 1, ALICE),))) == 4
     args = msgspec.msgpack.encode({"queue": "q", "ranges": [[1, 600, ALICE]] * 2})
     with pytest.raises(Invalid, match="more than 1000 deliveries"):
         codec.decode_args("ack_ranges", args)

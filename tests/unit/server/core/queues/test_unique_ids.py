@@ -105,12 +105,3 @@ def test_ids_are_ahead_of_the_clock__a_restore_continues_above_them():
     partition.elect(1)
     partition.send(400)
     assert partition.machine.last_token < 1_000 * partition.unix_ms
-
-
-def test_level_6__keeps_its_ids_consecutive_across_leaders():
-    partition = Partition(UNIQUE_IDS_LEVEL - 1)
-    for _ in range(3):
-        partition.elect(60_000)
-        partition.send(1)
-    first = min(partition.ids)
-    assert (first, partition.ids) == (500 * (START_MS + 60_000) + 1, {first, first + 1, first + 2})

@@ -1,6 +1,5 @@
-"""From feature level 5, delays count downtime, and the other timers of a partition do not."""
+"""Delays count downtime, and the other timers of a partition do not."""
 
-import msgspec
 import pytest
 from machine_bench import Bench, deliveries_of
 
@@ -101,17 +100,3 @@ def test_many_delays_end_in_an_outage__each_entry_handles_a_bounded_number():
         assert bench.machine.due(bench.now_ms) == [Expire()]
         bench.do(Expire())
         assert bench.stats()["ready"] == entries * DUE_ITEMS_MAX
-
-
-def test_delay_from_level_4__keeps_its_format_and_its_clock():
-    bench = Bench(4)
-    bench.send(b"1", delay_ms=1_000)
-    state = msgspec.msgpack.decode(bench.machine.snapshot())
-    [[*_, (_, [block]), _, _]] = state[5]
-    assert (len(state), len(block)) == (7, 8)
-    bench.machine.set_level(2, bench.now_ms, 5)
-    for wall_ms in (HOUR_MS, 2 * HOUR_MS):
-        bench.do(SetClock(wall_ms))
-    assert bench.bodies() == []
-    bench.now_ms += 1_000
-    assert bench.bodies() == [b"1"]
