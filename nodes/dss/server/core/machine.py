@@ -221,8 +221,8 @@ class CommandCodec:
     A Raft group raises its *feature level* once all its members support a newer release. A newer
     command declares the level that it needs, and is refused until its group has reached that level:
 
-        since_level: ClassVar[int] = 2                         the whole command
-        field_levels: ClassVar[dict[str, int]] = {"fair": 2}   a field, when it is not its default
+        since_level: ClassVar[int] = 8                         the whole command
+        field_levels: ClassVar[dict[str, int]] = {"name": 8}   a field, when it is not its default
 
     A struct nested directly in a command can declare `field_levels` too. An entry may also name a
     boolean property, which needs the level while it is true.

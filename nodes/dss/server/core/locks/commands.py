@@ -10,12 +10,11 @@ within its session; 0 turns deduplication off. `ack` is the highest sequence num
 client has received every result.
 """
 
-from typing import Annotated, ClassVar, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
-from dss.base.levels import HOLDERS_LEVEL
 from dss.base.limits import (
     CONFIRM_MS_MAX,
     LABEL_CHARS_MAX,
@@ -115,8 +114,6 @@ class SessionCreate(_Command, frozen=True):
     process: Label = ""
     """The client's `host:pid`. The node copies it from a header, which older nodes ignore."""
 
-    field_levels: ClassVar[dict[str, int]] = {"process": HOLDERS_LEVEL}
-
 
 class SessionKeepalive(_Command, frozen=True):
     session: SessionId
@@ -152,10 +149,8 @@ class Acquire(_Command, frozen=True):
     ack: Count = 0
     campaign: bool = False
     """True if the caller is a standby in a leader election, so that the console does not report
-    its long wait as a problem. It needs feature level 5.
+    its long wait as a problem.
     """
-
-    field_levels: ClassVar[dict[str, int]] = {"campaign": HOLDERS_LEVEL}
 
     def __post_init__(self) -> None:
         check_name(self.name)
@@ -244,8 +239,6 @@ class Break(_Command, frozen=True):
     """Text for the lock's history."""
     tokens: Annotated[tuple[TokenValue, ...], Meta(max_length=WAITERS_SHOWN_MAX)] = ()
     """The fencing tokens of the holds to end. If there are none, all holders lose the lock."""
-
-    field_levels: ClassVar[dict[str, int]] = {"tokens": HOLDERS_LEVEL}
 
 
 class Keyed(_Command, frozen=True):

@@ -1,17 +1,11 @@
 """The commands and values of the metadata Raft group, as structs with validated bounds."""
 
 from collections.abc import Mapping
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Literal
 
 import msgspec
 
-from dss.base.levels import (
-    BASE_LEVEL,
-    CACHE_LEASES_LEVEL,
-    ENFORCED_LEVEL,
-    INSTALLATION_LEVEL,
-    KEY_CONTROL_LEVEL,
-)
+from dss.base.levels import BASE_LEVEL
 from dss.base.limits import NAME_BYTES_MAX, NODES_PER_ROLE_MAX, PARTITIONS_MAX
 from dss.server.common.internal_limits import CACHE_LEASE_MS_MAX
 from dss.server.core.machine import CommandCodec
@@ -102,8 +96,6 @@ class AnnounceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
     node to the list of registered nodes.
     """
 
-    since_level: ClassVar[int] = 3
-
     node_id: NodeName
     address: Address
     role: Literal["", "lock"] = ""
@@ -111,8 +103,6 @@ class AnnounceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class ForgetNode(msgspec.Struct, frozen=True, omit_defaults=True):
     """Remove a node that has been unreachable for a long time. If it returns, it is a new node."""
-
-    since_level: ClassVar[int] = 3
 
     node_id: NodeName
     incarnation: Annotated[str, msgspec.Meta(max_length=128)]
@@ -138,8 +128,6 @@ class MoveTable(msgspec.Struct, frozen=True, omit_defaults=True):
     newly assigned node then joins the existing group instead of bootstrapping a new one.
     """
 
-    since_level: ClassVar[int] = 3
-
     expected_version: Annotated[int, msgspec.Meta(ge=1)]
     partitions: Annotated[
         tuple[Partition, ...], msgspec.Meta(min_length=1, max_length=PARTITIONS_MAX)
@@ -151,8 +139,6 @@ class ReplaceDisk(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `lost` is the id of the old directory, and `incarnation` is the id of the new one.
     """
-
-    since_level: ClassVar[int] = 3
 
     node_id: NodeName
     lost: Incarnation
@@ -171,12 +157,6 @@ class ChangeQueue(msgspec.Struct, frozen=True, omit_defaults=True):
     missing queue is created, with defaults for the other settings. A new queue takes `partitions`
     from `settings` even if it is not named, because the proposer chooses that default.
     """
-
-    since_level: ClassVar[int] = 3
-    field_levels: ClassVar[dict[str, int]] = {
-        "may_change_fair": KEY_CONTROL_LEVEL,
-        "checked_version": ENFORCED_LEVEL,
-    }
 
     name: Name
     settings: QueueSettings = QueueSettings()
@@ -200,8 +180,6 @@ class ExpireQueue(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The command fails if the queue has been reconfigured or recreated in the meantime.
     """
-
-    since_level: ClassVar[int] = 3
 
     name: Name
     version: Annotated[int, msgspec.Meta(ge=0)]
@@ -228,15 +206,11 @@ class StoreRoles(msgspec.Struct, frozen=True, array_like=True):
 class SwapStoreRoles(msgspec.Struct, frozen=True):
     """Store `roles` if their term follows the current one. Return the stored roles either way."""
 
-    since_level: ClassVar[int] = 5
-
     roles: StoreRoles
 
 
 class RecordCacheLease(msgspec.Struct, frozen=True):
     """Store the length of a cache node's leases, and return those of all cache nodes."""
-
-    since_level: ClassVar[int] = CACHE_LEASES_LEVEL
 
     node_id: Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
     lease_ms: Annotated[int, msgspec.Meta(ge=1, le=CACHE_LEASE_MS_MAX)]
@@ -252,8 +226,6 @@ class InstallationId(msgspec.Struct, frozen=True, array_like=True):
 
 class SetInstallation(msgspec.Struct, frozen=True):
     """Store the installation id, unless there is one."""
-
-    since_level: ClassVar[int] = INSTALLATION_LEVEL
 
     installation: InstallationId
 

@@ -12,17 +12,7 @@ from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
-from dss.base.levels import (
-    BACKUP_MARKS_LEVEL,
-    ENFORCED_LEVEL,
-    FLOW_CONTROL_LEVEL,
-    HISTORY_LEVEL,
-    KEY_CONTROL_LEVEL,
-    MANAGED_LEVEL,
-    PROVISIONAL_LEVEL,
-    TIMERS_LEVEL,
-    UNIQUE_IDS_LEVEL,
-)
+from dss.base.levels import BACKUP_MARKS_LEVEL
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
@@ -115,29 +105,6 @@ class Managed(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
 class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The user-configurable settings of a queue. Times are in milliseconds."""
-
-    field_levels: ClassVar[dict[str, int]] = {
-        "max_dead_letters": 3,
-        "dead_letter_queue": 3,
-        "ordered": 3,
-        "dedup_window_ms": 3,
-        "paused": 3,
-        "expires_ms": 3,
-        "max_bytes": 4,
-        "partitions": 4,
-        "max_in_flight": FLOW_CONTROL_LEVEL,
-        "rate": FLOW_CONTROL_LEVEL,
-        "fair": FLOW_CONTROL_LEVEL,
-        "key_max_in_flight": FLOW_CONTROL_LEVEL,
-        "key_rate": FLOW_CONTROL_LEVEL,
-        "managed": MANAGED_LEVEL,
-        "is_enforced": ENFORCED_LEVEL,
-        "history_ms": HISTORY_LEVEL,
-        "history_max_bytes": HISTORY_LEVEL,
-    }
-    """The cluster feature level that each newer setting requires. A command that uses the setting
-    is refused until all nodes support that level.
-    """
 
     visibility_ms: Annotated[int, msgspec.Meta(ge=1, le=VISIBILITY_MS_MAX)] = VISIBILITY_MS_DEFAULT
     """The default visibility timeout in ms: how long a received message is hidden from other
@@ -317,8 +284,6 @@ class Send(msgspec.Struct, frozen=True, omit_defaults=True):
 class SendBodies(msgspec.Struct, frozen=True, omit_defaults=True):
     """A compact form of `Send` for messages without options. Only nodes of 0.1.0 propose it."""
 
-    since_level: ClassVar[int] = 3
-
     queue: Name
     incarnation: Counter
     bodies: Annotated[list[Body], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
@@ -336,8 +301,6 @@ class SendWithOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     A message whose `dedup_id` was already used within the queue's deduplication window is skipped.
     """
 
-    since_level: ClassVar[int] = 3
-
     queue: Name
     incarnation: Counter
     messages: Annotated[
@@ -347,12 +310,6 @@ class SendWithOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class SendUnique(SendWithOptions, frozen=True, omit_defaults=True):
     """Like `SendWithOptions`, but also skip a message if a waiting one has its `unique_id`."""
-
-    since_level: ClassVar[int] = FLOW_CONTROL_LEVEL
-
-
-RESTORE_LEVEL: Final = 6
-"""The lowest feature level at which a queue can be restored into a running cluster."""
 
 
 class RestoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -388,16 +345,13 @@ class RestoredEntry(RestoredMessage, frozen=True, omit_defaults=True, gc=False, 
 class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     """Append those messages whose position the restore `id` has not reached in this partition."""
 
-    since_level: ClassVar[int] = RESTORE_LEVEL
-    field_levels: ClassVar[dict[str, int]] = {"history": HISTORY_LEVEL}
-
     queue: Name
     incarnation: Counter
     id: DedupId
     messages: Annotated[tuple[RestoredMessage, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
     history: Annotated[tuple[RestoredEntry, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
     """Entries whose positions lie between those of `messages`. They are ignored if the queue has no
-    history, and below feature level 7, because an older leader does not refuse them.
+    history.
     """
 
 
@@ -406,8 +360,6 @@ Sequences = Annotated[tuple[Counter, ...], msgspec.Meta(min_length=1, max_length
 
 class Withdraw(msgspec.Struct, frozen=True, omit_defaults=True):
     """Delete the given messages, except those that are leased."""
-
-    since_level: ClassVar[int] = 3
 
     queue: Name
     sequences: Sequences
@@ -421,8 +373,6 @@ class Cancel(msgspec.Struct, frozen=True, omit_defaults=True):
     unless the consumer acknowledges or rejects it.
     """
 
-    since_level: ClassVar[int] = HISTORY_LEVEL
-
     queue: Name
     sequence: Counter
     leased: bool = False
@@ -434,8 +384,6 @@ class TrimHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     The command deletes those that have ended by the Unix time `until_ms`, and further ones until it
     has freed `size` bytes. The result's `until` is the part of `size` that is yet to be freed.
     """
-
-    since_level: ClassVar[int] = HISTORY_LEVEL
 
     queue: Name
     until_ms: Counter = 0
@@ -460,8 +408,6 @@ class Purge(msgspec.Struct, frozen=True, omit_defaults=True):
 
     One command deletes at most SWEEP_ITEMS_MAX messages. The result says whether more remain.
     """
-
-    since_level: ClassVar[int] = 3
 
     queue: Name
     through: Counter | None = None
@@ -507,11 +453,6 @@ Deliveries = Annotated[tuple[Delivery, ...], msgspec.Meta(min_length=1, max_leng
 class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
     """Acknowledge deliveries, which deletes their messages or moves them to the history."""
 
-    field_levels: ClassVar[dict[str, int]] = {
-        "unstarted": KEY_CONTROL_LEVEL,
-        "ending": HISTORY_LEVEL,
-    }
-
     queue: Name
     deliveries: Deliveries
     unstarted: bool = False
@@ -527,8 +468,6 @@ class AckRanges(msgspec.Struct, frozen=True, omit_defaults=True):
     Each item of `runs` is a range, given as (first sequence number, count). From feature level 4,
     nodes propose `AckReceiptRanges` instead.
     """
-
-    since_level: ClassVar[int] = 3
 
     queue: Name
     runs: Annotated[
@@ -551,9 +490,6 @@ class AckReceiptRanges(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Each range is given as (first sequence number, count, receipt number).
     """
-
-    since_level: ClassVar[int] = 4
-    field_levels: ClassVar[dict[str, int]] = {"ending": HISTORY_LEVEL}
 
     queue: Name
     ranges: Annotated[
@@ -589,8 +525,6 @@ class Fail(msgspec.Struct, frozen=True, omit_defaults=True):
     message that is retried keeps it too.
     """
 
-    since_level: ClassVar[int] = 3
-
     queue: Name
     deliveries: Deliveries
     delay_ms: LongDelayMs = 0
@@ -601,9 +535,6 @@ class Fail(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
     """Dead-letter messages immediately, even if they have attempts left."""
-
-    since_level: ClassVar[int] = 3
-    field_levels: ClassVar[dict[str, int]] = {"unstarted": KEY_CONTROL_LEVEL}
 
     queue: Name
     deliveries: Deliveries
@@ -619,12 +550,6 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     The messages become visible again after `delay_ms`.
     """
 
-    since_level: ClassVar[int] = 3
-    field_levels: ClassVar[dict[str, int]] = {
-        "delay_ms": PROVISIONAL_LEVEL,
-        **dict.fromkeys(("unstarted", "snoozed", "reason"), KEY_CONTROL_LEVEL),
-    }
-
     queue: Name
     deliveries: Deliveries
     delay_ms: LongDelayMs = 0
@@ -639,8 +564,6 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
     """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
-
-    field_levels: ClassVar[dict[str, int]] = {"draining": KEY_CONTROL_LEVEL}
 
     queue: Name
     deliveries: Deliveries
@@ -658,8 +581,6 @@ class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
 class Pause(msgspec.Struct, frozen=True, omit_defaults=True):
     """Deliver nothing from a queue, or from one key, for at least `duration_ms` of log time."""
 
-    since_level: ClassVar[int] = KEY_CONTROL_LEVEL
-
     queue: Name
     duration_ms: PauseMs
     key: Key | None = None
@@ -668,15 +589,11 @@ class Pause(msgspec.Struct, frozen=True, omit_defaults=True):
 class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     """End the `Pause` of a whole queue."""
 
-    since_level: ClassVar[int] = KEY_CONTROL_LEVEL
-
     queue: Name
 
 
 class ChangeKey(msgspec.Struct, frozen=True, omit_defaults=True):
     """Update the `named` settings of a key. Setting `paused` to False also ends a `Pause`."""
-
-    since_level: ClassVar[int] = KEY_CONTROL_LEVEL
 
     queue: Name
     key: Key
@@ -686,8 +603,6 @@ class ChangeKey(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class Promote(msgspec.Struct, frozen=True, omit_defaults=True):
     """End the delay of those of the messages that are in the state `delayed`."""
-
-    since_level: ClassVar[int] = KEY_CONTROL_LEVEL
 
     queue: Name
     sequences: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
@@ -701,8 +616,6 @@ class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
     messages keep their sequence numbers, and their attempt count is reset. If `queue` receives the
     dead letters of other queues, those messages return to the queues that they came from.
     """
-
-    since_level: ClassVar[int] = 3
 
     queue: Name
     sequences: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
@@ -722,8 +635,6 @@ class DropDead(msgspec.Struct, frozen=True, omit_defaults=True):
     If `sequences` is empty, delete all that were dead-lettered by the time `until_ms`, at most
     SWEEP_ITEMS_MAX per command.
     """
-
-    since_level: ClassVar[int] = 3
 
     queue: Name
     sequences: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
@@ -745,9 +656,6 @@ class SetClock(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
     The partition derives the wall-clock time of later entries from their log time.
     """
-
-    since_level: ClassVar[int] = TIMERS_LEVEL
-    field_levels: ClassVar[dict[str, int]] = {"own_ms": UNIQUE_IDS_LEVEL}
 
     wall_ms: int | None
     """None if the leader no longer knows the time."""
