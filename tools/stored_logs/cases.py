@@ -76,16 +76,23 @@ def limit_on_holders(log: Log) -> None:
 @case("locks")
 def saved_position_of_a_deadlock_victim(log: Log) -> None:
     create_sessions(log)
-    token = log.do("acquire", session=ALICE, name="a")["token"]
+    log.do("acquire", session=ALICE, name="a")
     log.do("acquire", session=BOB, name="b")
     log.do("acquire", session=ALICE, name="b", wait_ms=30_000)
     log.do("acquire", session=BOB, name="a", wait_ms=30_000)
     log.do("cancel", session=ALICE, name="b")
     log.snapshot()
-    log.wait(31_000)
+    log.wait(1_000)
+    log.do("session.keepalive", session=ALICE)
+
+
+@case("locks")
+def late_retry_of_a_deadlock_victim(log: Log) -> None:
+    saved_position_of_a_deadlock_victim(log)
+    log.wait(30_000)
     for session in (CAROL, BOB):
         log.do("acquire", session=session, name="a", wait_ms=10_000)
-    log.do("release", session=ALICE, name="a", token=token)
+    log.do("release", session=ALICE, name="a", token=1)
 
 
 @case("locks")
@@ -126,6 +133,14 @@ def sessions_across_an_upgrade(log: Log) -> None:
     log.upgrade()
     log.wait(20_000)
     log.do("session.keepalive", session=ALICE)
+
+
+@case("locks", levels_behind=1)
+def upgrade_during_a_grace_period(log: Log) -> None:
+    create_sessions(log)
+    log.wait(59_000)
+    log.elect()
+    log.upgrade()
 
 
 @case("locks", levels_behind=1)
@@ -470,7 +485,7 @@ def delays_across_an_upgrade(log: Log) -> None:
 @case("queues", since=5)
 def optional_fields_of_a_queue_snapshot(log: Log) -> None:
     set_clock(log)
-    history = {"history_ms": 60_000} if log.level >= 7 else {}
+    history: dict[str, Any] = {"history_ms": 60_000} if log.level >= 7 else {}
     configure(log, fair=True, key_max_in_flight=1, **history)
     unique = [{"message": {"body": b"body", "key": "a"}, "unique_id": "report"}]
     restore = {"id": "backup", "messages": [{"message": {"body": b"old"}, "position": 1}]}

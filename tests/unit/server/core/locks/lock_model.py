@@ -528,7 +528,8 @@ class Model:
 
     def leader_changed(self, now_ms: int) -> None:
         for session in self.sessions.values():
-            session.deadline_ms = max(session.deadline_ms, now_ms + session.ttl_ms)
+            grace_ms = min(session.ttl_ms, 4_000)
+            session.deadline_ms = max(session.deadline_ms, now_ms + grace_ms)
 
     def expire_sessions(self, now_ms: int, due_first: list[str]) -> None:
         self.now_ms = now_ms

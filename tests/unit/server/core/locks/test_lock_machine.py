@@ -50,7 +50,7 @@ def test_session_without_keepalive__ends_after_its_ttl_and_releases_its_locks():
 def test_keepalive__restarts_the_ttl():
     world = World(sessions=1, ttl_ms=1_000)
     world.later(900)
-    assert world.keepalive(1) == (200, {"session": sid(1), "ttl_ms": 1_000})
+    assert world.keepalive(1) == (200, {"session": sid(1), "ttl_ms": 1_000, "revoked": []})
     world.later(999)
     assert world.keepalive(1)[0] == 200
     world.later(1_000)
