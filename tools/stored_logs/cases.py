@@ -327,10 +327,12 @@ def full_partition(log: Log) -> None:
 
 @case("queues", since=3, DEDUP_IDS_MAX=2)
 def limit_on_deduplication_ids(log: Log) -> None:
-    configure(log)
+    configure(log, dedup_window_ms=1_000)
     for dedup_id in "abca":
         send_with_options(log, dedup_id=dedup_id)
         log.snapshot()
+    log.now_ms += 1_100
+    send_with_options(log, dedup_id="c")
 
 
 @case("queues", since=3)

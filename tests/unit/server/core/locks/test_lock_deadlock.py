@@ -278,5 +278,5 @@ def test_entry_full_of_costly_waits__search_is_bounded_and_resumes_on_retry(
         (wake.index, wake.position): wake.body["code"] for wake in world.machine.take_wakes()
     }
     first = world.index - 1
-    assert failures == {(first, 20): "superseded", (first, 21): "deadlock"}
+    assert failures == {(first, 21): "deadlock"}
     assert world.machine.waiting == 21

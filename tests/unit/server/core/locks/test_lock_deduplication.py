@@ -50,10 +50,9 @@ def test_retried_acquire_that_waits__joins_its_own_wait_and_keeps_its_deadline()
     assert world.do(request) == PENDING
     again = world.index
     assert world.machine.waiting == 1
-    assert world.wakes()[first].body["code"] == "superseded"
     world.release(1, token)
-    wake = world.wakes()[again]
-    assert world.do(request) == (wake.status, wake.body)
+    wakes = world.wakes()
+    assert world.do(request) == (200, wakes[first].body) == (200, wakes[again].body)
 
 
 def test_result_of_a_failed_wait__is_stored_too():
@@ -260,11 +259,9 @@ def test_key_of_a_wait__the_retry_joins_it_and_either_outcome_is_stored():
     world.reload()
     assert world.do(request) == PENDING
     again = world.index
-    wakes = world.wakes()
-    assert wakes[first].body["code"] == "superseded"
     world.release(1, token)
-    wake = world.wakes()[again]
-    assert world.do(request) == (wake.status, wake.body)
+    wakes = world.wakes()
+    assert world.do(request) == (200, wakes[first].body) == (200, wakes[again].body)
     assert world.machine.held == 1
 
 

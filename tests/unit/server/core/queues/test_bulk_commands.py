@@ -15,7 +15,6 @@ from dss.server.core.queues import commands as c
 from dss.server.core.queues import index, sends, settlements
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import message_id, parse_receipt, receipt_ranges
-from dss.server.services.queues.types import Leased, expand_batches
 from helpers.in_process.queue_servers import run_with_queue_servers
 from helpers.marks import smoke_first
 
@@ -46,7 +45,6 @@ def any_command(chance, machine):
 @pytest.mark.parametrize("seed", smoke_first(5, range(20)))
 def test_random_commands__match_their_expanded_form(seed, monkeypatch):
     monkeypatch.setattr(sends, "SWEEP_ITEMS_MAX", 7)
-    monkeypatch.setattr(sends, "PARTITION_MESSAGES_MAX", 60)
     monkeypatch.setattr(settlements, "DUE_ITEMS_MAX", 3)
     monkeypatch.setattr(index, "BLOCK_ROWS", 8)
     settings = {"visibility_ms": 50, "max_deliveries": 2, "ordered": seed == 0}
@@ -96,17 +94,6 @@ def test_receipt_ranges__match_individual_parsing_or_return_none():
             assert [(found[0], *one) for one in named] == [parse_receipt(one) for one in texts]
             taken += 1
     assert 500 < taken < 2_500
-
-
-def test_combined_result_of_an_older_node__is_expanded_into_single_messages():
-    combined = Leased(1, c.Delivered(10, 1, b"a", tries=1, token=7, more=(b"b", b"c")))
-    single = Leased(2, c.Delivered(3, 2, b"d"))
-    assert expand_batches([combined, single]) == [
-        Leased(1, c.Delivered(10, 1, b"a", tries=1, token=7)),
-        Leased(1, c.Delivered(11, 1, b"b", tries=1, token=8)),
-        Leased(1, c.Delivered(12, 1, b"c", tries=1, token=9)),
-        single,
-    ]
 
 
 @pytest.mark.parametrize("bodies", [[b"%d" % n for n in range(60)], [{"n": n} for n in range(60)]])

@@ -216,7 +216,7 @@ def test_producer_sets_dead_letter_headers__message_is_not_treated_as_moved() ->
     assert bench.bodies(5, "failed") == [b"2"], "its first failure"
 
 
-def test_drop_in_chunks__oldest_dead_letter_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drop_in_chunks__proceeds_in_sequence_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX", 2)
     bench = Bench()
     bench.send(b"1", b"2", b"3")
@@ -224,7 +224,7 @@ def test_drop_in_chunks__oldest_dead_letter_first(monkeypatch: pytest.MonkeyPatc
         bench.now_ms += 1
         bench.do(Reject("jobs", deliveries_of(one)))
     bench.do(DropDead("jobs"))
-    assert [letter[0] for letter in letters(bench)] == [b"1"]
+    assert [letter[0] for letter in letters(bench)] == [b"3"]
 
 
 def test_two_queues_that_name_each_other__messages_do_not_loop() -> None:

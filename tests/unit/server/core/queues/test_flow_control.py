@@ -55,7 +55,7 @@ def test_changed_concurrency_limit__counts_existing_leases_and_revokes_none(name
     bench = bench_with("a" * 9, fair=True)
     bench.receive(3)
     for limit, allowed in ((1, 0), (5, 2), (None, 4)):
-        bench.change(**{name: limit})
+        bench.change(fair=True, **{name: limit})
         assert bench.machine.ready("jobs") == allowed == len(served(bench))
 
 
@@ -75,11 +75,11 @@ def test_rate__delivers_at_each_timer_and_not_before(name):
 def test_changed_rate__adds_no_tokens_and_leaves_no_debt(name):
     bench = bench_with("a" * 60, fair=True, **{name: Rate(1_000, burst=50)})
     assert len(served(bench)) == 50
-    bench.change(**{name: Rate(1, 10_000, 500)})
+    bench.change(fair=True, **{name: Rate(1, 10_000, 500)})
     assert served(bench) == ""
     bench.now_ms += 10_000
     assert served(bench) == "a"
-    bench.change()
+    bench.change(fair=True)
     assert len(served(bench)) == 9
 
 

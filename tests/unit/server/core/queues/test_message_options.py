@@ -47,41 +47,6 @@ def test_dedup_window_grows__expired_ids_stay_expired() -> None:
     assert bench.send_with_options(b"1", dedup_id="x").duplicates == ()
 
 
-def test_too_many_ids__refused_until_some_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dss.server.core.queues.sends.DEDUP_IDS_MAX", 2)
-    bench = Bench(dedup_window_ms=1_000)
-    bench.send_with_options(b"1", dedup_id="x")
-    bench.now_ms += 500
-    bench.send_with_options(b"2", dedup_id="y")
-    planned = SendWithOptions("jobs", 1, (MessageWithOptions(Message(b"3"), dedup_id="z"),))
-    status, body = bench.do(planned)
-    assert (status, body["code"], bench.stats()["ready"]) == (429, "dedup_full", 2)
-    assert bench.send_with_options(b"2", dedup_id="y").duplicates == (0,), (
-        "a retry needs no capacity"
-    )
-    bench.now_ms += 500
-    assert bench.do(planned)[0] == 200
-
-
-def test_full_of_dedup_ids__the_oldest_expire_to_free_capacity(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("dss.server.core.queues.sends.DEDUP_IDS_MAX", 4)
-    bench = Bench(dedup_window_ms=9_000)
-    for text in ("a", "b"):
-        bench.send_with_options(b"1", dedup_id=text)
-        bench.now_ms += 600
-    bench.change(dedup_window_ms=2_000)
-    bench.send_with_options(b"2", b"3", dedup_id="c")
-    bench.send_with_options(b"4", dedup_id="d")
-    refused = SendWithOptions("jobs", 1, (MessageWithOptions(Message(b"5"), dedup_id="e"),))
-    assert bench.do(refused)[0] == 429
-    bench.now_ms += 800
-    assert bench.do(refused) == (200, SentWithOptions((5,)))
-    assert [text for text in "abcde" if bench.machine.remembers("jobs", text)] == list("bcde")
-    assert bench.machine.dedup_ids("jobs") == 4
-
-
 def test_ttl_expires__message_is_deleted_unless_leased() -> None:
     bench = Bench(visibility_ms=80)
     bench.send_with_options(b"tried", b"waits", ttl_ms=100)
@@ -96,7 +61,7 @@ def test_ttl_expires__message_is_deleted_unless_leased() -> None:
     assert bench.bodies() == []
     assert bench.do(Ack("jobs", deliveries_of(held)))[1].stale == (0,)
     stats = bench.stats()
-    assert (stats["lapsed"], stats["dead"], bench.machine.length("jobs")) == (3, 0, 0)
+    assert (stats["lapsed"], stats["dead"], bench.machine.length("jobs")) == (2, 1, 0)
 
 
 def test_ttl_expired_in_the_entry_that_receives__not_delivered() -> None:

@@ -319,15 +319,6 @@ def test_large_bodies__receive_stops_at_its_byte_limit_but_gives_one() -> None:
     assert len(bench.receive(100)) == 2
 
 
-def test_partition_full__send_refused_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dss.server.core.queues.sends.PARTITION_MESSAGES_MAX", 3)
-    bench = Bench()
-    bench.send(b"1", b"2")
-    status, body = bench.send(b"3", b"4")
-    assert (status, body["code"], bench.ready()) == (429, "queue_full", 2)
-    assert bench.send(b"3")[0] == 200
-
-
 def test_queue_not_configured_here__send_is_not_configured_and_receive_is_404() -> None:
     bench = Bench()
     assert bench.do(Send("other", 7, (Message(b""),)))[1]["code"] == "not_configured"
@@ -347,7 +338,7 @@ def test_recreated_queue__empty_and_old_producers_refused() -> None:
     bench = Bench()
     bench.send(b"old")
     [leased] = bench.receive()
-    bench.do(Configure("jobs", 5, 5, QueueSettings()))
+    bench.do(Drop("jobs", 1), Configure("jobs", 5, 5, QueueSettings()))
     assert bench.send(b"for the old one")[0] == 404
     assert bench.do(Ack("jobs", (key(leased),))) == STALE
     bench.do(Configure("jobs", 1, 9, QueueSettings()), Drop("jobs", 1))

@@ -11,7 +11,7 @@ HOUR_MS = 3_600_000
 
 class Clocked(Bench):
     def __init__(self, **settings):
-        super().__init__(5, **settings)
+        super().__init__(**settings)
         self.offset_ms = 1_800_000_000_000
         self.outage(0)
 
