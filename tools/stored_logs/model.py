@@ -1,6 +1,7 @@
 """The format of the stored logs, and the parts that the recorder shares with the tests."""
 
 import lzma
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -29,6 +30,8 @@ RELEASES: Final = {
 
 NODE_LEVELS: Final = (5, 6)
 """The levels with a stored data directory: those below 7 whose release has `dss serve`."""
+
+_MACHINE_MODULE: Final = re.compile(r"dss\.(server\.)?core\.(locks|queue|meta)")
 
 type Kind = Literal["locks", "queues", "metadata"]
 
@@ -113,8 +116,8 @@ def _plain(value: Any) -> Any:
 
 
 def modules_with(limit: str) -> list[ModuleType]:
-    """Return the loaded modules of `dss` that define or import a constant."""
-    modules = [module for name, module in sys.modules.items() if name.startswith("dss.")]
+    """Return the loaded modules of the state machines that define or import a constant."""
+    modules = [module for name, module in sys.modules.items() if _MACHINE_MODULE.match(name)]
     return [module for module in modules if limit in vars(module)]
 
 

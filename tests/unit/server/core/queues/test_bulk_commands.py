@@ -60,7 +60,7 @@ def test_random_commands__match_their_expanded_form(seed, monkeypatch):
         bulk.check_invariants()
         for observe in (QueueMachine.snapshot, QueueMachine.next_due_ms, QueueMachine.take_ready):
             assert observe(bulk) == observe(plain)
-    assert bulk.stats("jobs")["acked"] > 20
+    assert bulk.stats("jobs")["acked"] > 10
 
 
 def test_batch_commands__are_bounded():

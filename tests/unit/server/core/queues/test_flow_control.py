@@ -136,14 +136,14 @@ def test_new_limit_for_many_keys__holds_at_once_and_is_counted_over_several_entr
     bench = bench_with(fair=True)
     for first in [0, 900, 1_800] * 2:
         send(bench, map(str, range(first, first + 900)))
-    bench.change(key_max_in_flight=1)
+    bench.change(fair=True, key_max_in_flight=1)
     for throttled in (DUE_ITEMS_MAX, 2 * DUE_ITEMS_MAX):
         assert bench.machine.throttled("jobs") == throttled
         bench.do(*bench.machine.due(bench.now_ms))
     assert (bench.machine.throttled("jobs"), bench.machine.next_due_ms()) == (2_700, None)
     bench.change()
     assert [len(bench.receive(900)) for _ in range(3)] == [900] * 3
-    bench.change(key_max_in_flight=1)
+    bench.change(fair=True, key_max_in_flight=1)
     assert (bench.machine.ready("jobs"), served(bench)) == (0, "")
 
 
