@@ -141,7 +141,7 @@ def test_new_limit_for_many_keys__holds_at_once_and_is_counted_over_several_entr
         assert bench.machine.throttled("jobs") == throttled
         bench.do(*bench.machine.due(bench.now_ms))
     assert (bench.machine.throttled("jobs"), bench.machine.next_due_ms()) == (2_700, None)
-    bench.change()
+    bench.change(fair=True)
     assert [len(bench.receive(900)) for _ in range(3)] == [900] * 3
     bench.change(fair=True, key_max_in_flight=1)
     assert (bench.machine.ready("jobs"), served(bench)) == (0, "")
