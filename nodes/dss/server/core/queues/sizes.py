@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.server.core.payloads import BUFFER_ENTRY_BYTES
 from dss.server.core.queues.commands import (
     DeadHeaders,
     Message,
@@ -133,11 +132,6 @@ def failure_memory(failure: Failure) -> int:
 
 def report_memory(report: FailureReport) -> int:
     return REPORT_BYTES + sum(map(text_memory, (report.traceback, report.worker, report.host)))
-
-
-def buffered_memory(size: int, messages: int) -> int:
-    """Estimate the memory of payloads that are not in files, given their total `size`."""
-    return size + messages * (BUFFER_ENTRY_BYTES + 16)
 
 
 def messages_memory(messages: Iterable[Message | MessageWithOptions | RestoredMessage]) -> int:

@@ -13,7 +13,7 @@ HOUR_MS = 3_600_000
 
 def bench_with(keys="", **settings):
     """Return a queue with one message for each character of `keys`. "-" means no key."""
-    bench = Bench(5, visibility_ms=HOUR_MS, **settings)
+    bench = Bench(visibility_ms=HOUR_MS, **settings)
     if keys:
         send(bench, keys)
     return bench
@@ -55,7 +55,7 @@ def test_changed_concurrency_limit__counts_existing_leases_and_revokes_none(name
     bench = bench_with("a" * 9, fair=True)
     bench.receive(3)
     for limit, allowed in ((1, 0), (5, 2), (None, 4)):
-        bench.change(**{name: limit})
+        bench.change(fair=True, **{name: limit})
         assert bench.machine.ready("jobs") == allowed == len(served(bench))
 
 
@@ -75,11 +75,11 @@ def test_rate__delivers_at_each_timer_and_not_before(name):
 def test_changed_rate__adds_no_tokens_and_leaves_no_debt(name):
     bench = bench_with("a" * 60, fair=True, **{name: Rate(1_000, burst=50)})
     assert len(served(bench)) == 50
-    bench.change(**{name: Rate(1, 10_000, 500)})
+    bench.change(fair=True, **{name: Rate(1, 10_000, 500)})
     assert served(bench) == ""
     bench.now_ms += 10_000
     assert served(bench) == "a"
-    bench.change()
+    bench.change(fair=True)
     assert len(served(bench)) == 9
 
 
@@ -118,7 +118,7 @@ def test_more_refills_than_one_entry_handles__continue_in_the_next():
 
 def test_refills_of_several_queues__share_one_limit_and_the_longest_wait_ends_first(monkeypatch):
     monkeypatch.setattr("dss.server.core.queues.partition.DUE_ITEMS_MAX", 4)
-    bench = Bench(5)
+    bench = Bench()
     for name in "zxy":
         bench.do(c.Configure(name, 1, 1, c.QueueSettings(fair=True, key_rate=Rate(1))))
         bench.do(c.Send(name, 1, tuple(c.Message(b"x", key=key) for key in "aabbcc")))
@@ -136,14 +136,14 @@ def test_new_limit_for_many_keys__holds_at_once_and_is_counted_over_several_entr
     bench = bench_with(fair=True)
     for first in [0, 900, 1_800] * 2:
         send(bench, map(str, range(first, first + 900)))
-    bench.change(key_max_in_flight=1)
+    bench.change(fair=True, key_max_in_flight=1)
     for throttled in (DUE_ITEMS_MAX, 2 * DUE_ITEMS_MAX):
         assert bench.machine.throttled("jobs") == throttled
         bench.do(*bench.machine.due(bench.now_ms))
     assert (bench.machine.throttled("jobs"), bench.machine.next_due_ms()) == (2_700, None)
-    bench.change()
+    bench.change(fair=True)
     assert [len(bench.receive(900)) for _ in range(3)] == [900] * 3
-    bench.change(key_max_in_flight=1)
+    bench.change(fair=True, key_max_in_flight=1)
     assert (bench.machine.ready("jobs"), served(bench)) == (0, "")
 
 
