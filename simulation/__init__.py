@@ -11,6 +11,7 @@ It runs the real Raft implementation, WAL and state machines on a simulated netw
 * `chaos.py`: schedules and injects faults
 * `chaos_members.py`: replaces, removes and adds members during the faults
 * `upgrades.py`: performs a rolling upgrade during the faults
+* `old_data.py`: starts this release on the logs and snapshots of an earlier one
 * `invariants.py`: Raft's safety properties, checked after every step
 * `witness.py`: checks that all replicas produce the same results and state
 * `workload.py`: the interface of a workload: a state machine, its clients and its checks

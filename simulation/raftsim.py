@@ -71,7 +71,7 @@ class Simulation:
 
     def _add_newcomer(self, name: str) -> None:
         """Add a node that is not an initial member, and joins the Raft groups during the run."""
-        node = self.nodes[name] = SimNode(self, name)
+        node = self.nodes[name] = self.node_kind(self, name)
         node.wipe()
         node.joins_ms = self.plan.joins_ms
 

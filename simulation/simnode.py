@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData, StorageFailed
-from dss.base.levels import FEATURE_LEVEL
+from dss.base.levels import FEATURE_LEVEL, SERVED_LEVEL_MIN
 from dss.server.consensus.host import OVERLAP_TICK_MS
 from dss.server.consensus.sync_policy import SYNC_LONG_NS
 from dss.server.core.machine import Machine
@@ -227,6 +227,7 @@ class SimNode:
             hooks=self,
             snapshot_every_entries=plan.snapshot_every_entries,
             feature_level=self.supported_level,
+            level_min=min(self.supported_level, SERVED_LEVEL_MIN),  # See old_data.py.
             log_budget_bytes=plan.log_budget_bytes,
         )
         self.engine.snapshotter.chunk_bytes = plan.chunk_bytes

@@ -9,7 +9,7 @@ level (data format version) by the same rule as real nodes (engine/levels.py).
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
+from dss.base.levels import FEATURE_LEVEL, SERVED_LEVEL_MIN
 from dss.server.core.raft.messages import Member
 from dss.server.engine import levels
 from simulation.simnode import SimNode
@@ -33,7 +33,7 @@ class Upgrades:
         self._rng = sim.world.rng("levels")
         self.scenario = self._rng.choice([OLD, NEW, ROLLING, ROLLING])
         plan = sim.plan
-        self.old_level = plan.queues.old_level if plan.has_queues else BASE_LEVEL
+        self.old_level = SERVED_LEVEL_MIN
         """The newest feature level that the old release supports."""
         self._share = plan.queues.upgrade_share if plan.has_queues else 1.25
         self._stopped: dict[str, None] = {}

@@ -18,5 +18,5 @@ simulation.cache` checks all scenarios.
 
 * `availability.py`: injects the faults, and checks progress and linearizability
 * `cluster.py`: the simulated processes, network and backing store
-* `releases.py`: loads this release's code and that of 0.2.0
+* `releases.py`: loads this release's code and that of the previous release
 """

@@ -5,7 +5,6 @@ import math
 import random
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing, suppress
-from dataclasses import replace
 from functools import partial
 from itertools import count, product
 from typing import Any, Final
@@ -90,7 +89,7 @@ class Run:
             self._inject(event)
             if event.gap_ms is not None:
                 cluster.advance(event.gap_ms)
-            elif self._must_work():
+            elif cache_must_work(self._cluster.state):
                 with suppress(LongWait):
                     recoveries_ms.append(self._check(event))
             else:
@@ -143,8 +142,7 @@ class Run:
         cluster = self._cluster
         for name in cluster.state.nodes("cache"):
             if name not in cluster.processes and name not in cluster.state.down:
-                # Release 0.2.0 is only safe if no restart shortens a lease.
-                lease_ms = 1_000 if cluster.state.old else self._rng.choice(self._leases_ms)
+                lease_ms = self._rng.choice(self._leases_ms)
                 cluster.processes[name] = Process(cluster, name, lease_ms)
 
     # --- clients ----------------------------------------------------------------------------
@@ -201,14 +199,6 @@ class Run:
 
     # --- the rule ---------------------------------------------------------------------------
 
-    def _must_work(self) -> bool:
-        """Apply the rule, but expect no node of 0.2.0 to take over keys or to finish a scaling."""
-        state = self._cluster.state
-        old = {name: each for name, each in self._cluster.processes.items() if each.is_old}
-        lists = (sorted(each.service.peers) for each in old.values() if each.is_running)
-        is_scaling = any(nodes != state.nodes("cache") for nodes in lists)
-        return not is_scaling and cache_must_work(replace(state, down=state.down.union(old)))
-
     def _check(self, event: Event) -> float:
         """Check the rule, and return the recovery time. Both are scaled for a longer lease."""
         cluster = self._cluster
@@ -221,10 +211,10 @@ class Run:
         recovery_ms = cluster.now_ms - began_ms - excused_ms
         if self._rng.random() < DWELL_CHANCE:
             cluster.advance(limit_ms - recovery_ms)
-            # At a node of 0.2.0, or one that lacks the store and a peer, an attempt may time out.
+            # At a node that lacks the store and a peer, an attempt may time out.
             state = cluster.state
             is_blind = len(state.cuts) > 2 and any(STORE in cut for cut in state.cuts)
-            slack_ms = RECOVERY_MS_MAX if state.old or is_blind else 2_000
+            slack_ms = RECOVERY_MS_MAX if is_blind else 2_000
             self._await_writes(event, cluster.now_ms + slack_ms)
             self._check_readiness()
         return recovery_ms / scale
@@ -232,7 +222,7 @@ class Run:
     def _check_readiness(self) -> None:
         """A node that reaches a peer with the store is ready exactly if it has the store too."""
         state, processes = self._cluster.state, self._cluster.processes
-        names = sorted(state.running.intersection(processes) - state.old)
+        names = sorted(state.running.intersection(processes))
         for name, peer in product(names, repeat=2):
             service = processes[name].service
             has_peer = state.connected(name, peer) and state.connected(peer, STORE)
@@ -243,9 +233,8 @@ class Run:
     def _await_writes(self, event: Event, deadline_ms: int) -> int:
         """Write every key. Return for how long a node showed a wait for an unknown lease."""
         cluster, excused_ms = self._cluster, 0
-        # A node of 0.2.0 lets writes to a silent peer time out, so it gets only its own keys.
         running = cluster.state.running.intersection(cluster.processes)
-        names = sorted(running - cluster.state.old or running)
+        names = sorted(running)
         failures: dict[str, Any] = dict.fromkeys(KEYS, "no response")
 
         def attempt(key: str, entry: str, name: str) -> None:
@@ -290,7 +279,7 @@ class Run:
         return bool(added) and not any(state.connected(*link) for link in links)
 
     def _waits_for_unknown_lease(self, process: Process) -> bool:
-        if process.is_old or not process.is_running:
+        if not process.is_running:
             return False
         cluster = self._cluster
         recorded_ms = cluster.recorded_ms if process.peer(LOCK) else {}

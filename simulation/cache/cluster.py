@@ -11,13 +11,12 @@ from functools import partial
 from itertools import combinations, count
 from typing import Any, Final
 
-from dss.base.levels import FEATURE_LEVEL, PAIR_LEVEL
+from dss.base.levels import FEATURE_LEVEL, SERVED_LEVEL_MIN
 from dss.server.backing_store import batching
 from dss.server.backing_store.sqlite import tables
 from dss.server.common import internal_limits
 from dss.server.core.metadata.commands import RecordCacheLease
 from dss.server.core.metadata.machine import MetaMachine
-from dss.server.services.cache.failover_feed import FailoverFeed
 from dss.server.services.metadata.calls import CACHE_LEASES, Response
 from dss.server.transport.heartbeats import NODE_HEARTBEAT_MS
 from dss.server.transport.multiplexer import Multiplexer
@@ -71,7 +70,7 @@ class Cluster:
         """Open and reset connections, retransmit, and exchange the nodes' health."""
         self.after(self.rng.randint(50, NODE_HEARTBEAT_MS), self._maintain_links)
         for process in self.processes.values():
-            if process.is_running and not process.is_old:
+            if process.is_running:
                 process.execute(process.close_silent_links)
         for one, other in combinations(self.processes.values(), 2):
             ends = ((one, other), (other, one))
@@ -98,7 +97,6 @@ class Outbox:
         self._queue: deque[tuple[float, Action]] = deque()
         self._wire = Wire()
         self.multiplexer = Multiplexer(self._write, source.loop.time)
-        self.multiplexer.has_windows = not (source.is_old or target.is_old)
 
     def send(self, action: Action, due_ms: float = 0) -> None:
         if not self._queue:
@@ -174,18 +172,18 @@ class Process:
         self.service = release.service.CacheService(
             transport, store, config, self._boot, self._list, clock_ms=lambda: cluster.now_ms
         )
-        callbacks = {} if self.is_old else {"on_isolation": lambda _: None}
-        self.monitor = release.store_monitor.StoreMonitor(store, lambda: False, **callbacks)
+        self.monitor = release.store_monitor.StoreMonitor(
+            store, lambda: False, on_isolation=lambda _: None
+        )
         await self.service.start()
         await self.monitor.start()
-        if not self.is_old:
-            await FailoverFeed(
-                self.service,
-                transport,
-                lambda: [LOCK],
-                lambda n: self.monitor.problems() if n == self.name else self.problems.get(n, ()),
-                lambda: "" if LOCK in cluster.state.old else "id",
-            ).start()
+        await release.failover_feed.FailoverFeed(
+            self.service,
+            transport,
+            lambda: [LOCK],
+            lambda n: self.monitor.problems() if n == self.name else self.problems.get(n, ()),
+            lambda: "id",
+        ).start()
         self.is_listening = True
 
     def execute(self, action: Action) -> None:
@@ -315,4 +313,4 @@ class Process:
 
 
 def _level(*, old: bool) -> int:
-    return PAIR_LEVEL if old else FEATURE_LEVEL
+    return SERVED_LEVEL_MIN if old else FEATURE_LEVEL

@@ -1,4 +1,4 @@
-"""Loads the cache service of this release and of 0.2.0, and adapts both to simulated time."""
+"""Loads the cache service of this release and the previous one, and runs both in virtual time."""
 
 import importlib
 import random
@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Final
 from unittest.mock import patch
 
-RELEASED: Final = "d3ef886"
+RELEASED: Final = "0d4205d5"
 SLOTS: Final = 12
 """With this few hash slots, a takeover is cheap, and the workload can use every slot."""
 UNIX_START_MS: Final = 1_800_000_000_000
@@ -25,6 +25,7 @@ _MODULES: Final = (
     "core.ring.ring",
     "services.cache.agreement",
     "services.cache.backing_store",
+    "services.cache.failover_feed",
     "services.cache.process",
     "services.cache.service",
     "services.cache.store_monitor",
@@ -35,7 +36,7 @@ _MODULES: Final = (
 def load(*, old: bool) -> SimpleNamespace:
     """Return a release's modules, each under the last part of its name."""
     if not old:
-        return _import_modules("dss.server")
+        return _import_modules()
     command = ["git", "-C", str(Path(__file__).parents[2]), "archive", RELEASED, "nodes"]
     packed = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
     if packed.returncode:
@@ -45,7 +46,7 @@ def load(*, old: bool) -> SimpleNamespace:
         with tempfile.TemporaryDirectory() as folder:
             subprocess.run(["tar", "-xC", folder], input=packed.stdout, check=True)  # noqa: S603, S607
             with patch.object(sys, "path", [f"{folder}/nodes", *sys.path]):
-                release = _import_modules("dss")
+                release = _import_modules()
             assert release.service.__file__.startswith(folder), release.service
             return release
     finally:
@@ -53,9 +54,9 @@ def load(*, old: bool) -> SimpleNamespace:
         sys.modules.update(vars(current))
 
 
-def _import_modules(package: str) -> SimpleNamespace:
+def _import_modules() -> SimpleNamespace:
     modules = {
-        name.split(".")[-1]: importlib.import_module(f"{package}.{name}") for name in _MODULES
+        name.split(".")[-1]: importlib.import_module(f"dss.server.{name}") for name in _MODULES
     }
     return SimpleNamespace(**modules, make_ring=cache(modules["ring"].Ring))
 

@@ -3,7 +3,6 @@
 Commands are checked in Raft log order. rules.py adds the checks of all other commands.
 """
 
-import math
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol
@@ -38,10 +37,7 @@ from simulation.locks.model import (
 RESERVATIONS_MAX: Final = 64
 """How many wait queue positions a session can keep reserved for retries of aborted waits."""
 RESERVATION_MS: Final = 30_000
-"""How long an aborted wait's queue position stays reserved for a retry.
-
-Below feature level 2, reservations do not expire.
-"""
+"""How long an aborted wait's queue position stays reserved for a retry."""
 CYCLE_SHOWN_MAX: Final = 10
 """A `deadlock` error may list only part of a wait-for cycle that is longer than this."""
 
@@ -281,7 +277,6 @@ class AcquireRules:
         elif code == "client_gone":
             assert isinstance(inner, Cancel), "client_gone without a Cancel"
             assert inner.before_ms >= wait.joined_ms, "the client had reconnected"
-            assert self._level >= 2, "client_gone below level 2"
             assert dedup_ids_of(wait), f"the wait has no seq or key: {wait}"
             assert not wait.duplicates, f"the client had reconnected: {wait}"
         else:
@@ -322,7 +317,7 @@ class AcquireRules:
         reservations = self._sessions[wait.holder[0]].reservations
         if len(reservations) >= RESERVATIONS_MAX:
             del reservations[next(iter(reservations))]
-        until_ms = self._log_ms + RESERVATION_MS if self._level >= 2 else math.inf
+        until_ms = self._log_ms + RESERVATION_MS
         reservations[wait.holder[1], wait.names] = (wait.number, wait.since_ms, until_ms)
 
     # --- acquire requests ---

@@ -21,10 +21,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dss.base.levels import HOLDERS_LEVEL
 from dss.server.core.locks.commands import (
     KEYED_CODEC,
-    LOG_CODEC,
     Acquire,
     GetLock,
     Keyed,
@@ -52,7 +50,7 @@ SLACK_MS: Final = 2.0
 """A rounding tolerance: nodes read clocks in whole ms, so each end of a lease may be 1 ms off."""
 MESSAGE_LOSS_PROBABILITY: Final = 0.02
 """The probability that a request or a response is lost while the network is lossy."""
-NON_FINAL_CODES: Final = ("superseded", "session_expired", "sequence_too_old", "feature_level")
+NON_FINAL_CODES: Final = ("superseded", "session_expired", "sequence_too_old")
 """Error codes that a retry may get instead of the command's stored result."""
 
 _item = msgspec.msgpack.Decoder(tuple[int, str, msgspec.Raw])
@@ -263,13 +261,7 @@ class LockWorkload:
 
     def _handle(self, node: SimNode, command: Any, respond: Callable[[Response], None]) -> None:
         if not isinstance(command, GetLock | VerifyToken):
-            group = node.engine.groups.get(self.gid) if node.engine else None
-            if group is not None and group.machine.level >= HOLDERS_LEVEL:
-                command = _with_details(command)
-            elif group is not None and LOG_CODEC.level_of(command) > group.machine.level:
-                respond((409, {"code": "feature_level"}))
-                return
-            node.propose(self.gid, self.next_number(), command, _Reply(respond))
+            node.propose(self.gid, self.next_number(), _with_details(command), _Reply(respond))
             return
 
         def on_read(machine: Machine | None) -> None:

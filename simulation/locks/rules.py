@@ -24,7 +24,6 @@ The checker shares only the command structs with the real state machine.
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from dss.base.levels import HOLDERS_LEVEL, TIMERS_LEVEL
 from dss.server.core.locks.commands import (
     KEYED_CODEC,
     Acquire,
@@ -46,7 +45,6 @@ from dss.server.core.locks.commands import (
 )
 from dss.server.core.machine import Result, Wake
 from simulation.locks.acquires import (
-    RESERVATION_MS,
     AcquireCommand,
     AcquireRules,
     Effect,
@@ -106,7 +104,7 @@ class LockRules(AcquireRules):
                     yield Timer(f"grant {hold.token}", hold.confirm_by_ms)
 
     def _expiry_ms(self, session: LockSession) -> int:
-        grace_ms = session.ttl_ms if self._level < TIMERS_LEVEL else min(session.ttl_ms, GRACE_MS)
+        grace_ms = min(session.ttl_ms, GRACE_MS)
         return max(session.deadline_ms, self._floor_ms + grace_ms)
 
     # --- the log ---
@@ -118,12 +116,7 @@ class LockRules(AcquireRules):
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
         assert log_ms >= self._log_ms, f"log time went back at {index}"
         self._log_ms = log_ms
-        for session in self._sessions.values():
-            session.deadline_ms = self._expiry_ms(session)
         self._level = level
-        for session in self._sessions.values():
-            for key, (number, since_ms, _) in session.reservations.items():
-                session.reservations[key] = (number, since_ms, log_ms + RESERVATION_MS)
 
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
@@ -169,11 +162,10 @@ class LockRules(AcquireRules):
         """Check that a retried acquire request keeps its existing wait queue entry, `wait`.
 
         Several attempts may wait on one entry. When there are too many, the oldest must fail with
-        `superseded`. Below feature level 2 (an older data format), only one attempt may wait.
+        `superseded`.
         """
-        if self._level >= 2:
-            wait.duplicates.append(wait.at)
-        oldest = [] if self._level >= 2 else [wait.at]
+        wait.duplicates.append(wait.at)
+        oldest = []
         if len(wait.duplicates) >= DUPLICATES_MAX:
             oldest = [wait.duplicates.pop(0)]
         assert [(wake.index, wake.position) for wake in wakes] == oldest, wakes
@@ -261,11 +253,7 @@ class LockRules(AcquireRules):
             remaining = [
                 each for each in waits if each.joined_ms <= (command.before_ms or self._log_ms)
             ]
-            back = [
-                each
-                for each in remaining
-                if each.duplicates and command.before_ms and self._level >= 2
-            ]
+            back = [each for each in remaining if each.duplicates and command.before_ms]
             assert remaining == back, f"not cancelled: {remaining}"
             if not waits:
                 self._sessions[holder[0]].reservations.pop((holder[1], (command.name,)), None)
@@ -336,7 +324,7 @@ class LockRules(AcquireRules):
             session = self._sessions[command.session]
             session.renewals += 1
             session.deadline_ms = self._log_ms + session.ttl_ms
-            expected = session.broken[-REVOKED_MAX:] if self._level >= HOLDERS_LEVEL else None
+            expected = session.broken[-REVOKED_MAX:]
             assert result[1].get("revoked") == expected, f"{result}, but lost {expected}"
 
     def _end_session(self, command: SessionEnd, result: Result) -> None:

@@ -24,7 +24,6 @@ from simulation.queueing.users import User
 RESTORE_EVERY: Final = 23
 OUTAGE_EVERY: Final = 300
 """Both are numbers of log entries."""
-TOO_NEW: Final = (409, {"code": "feature_level"})
 
 
 class DirectRun:
@@ -49,7 +48,8 @@ class DirectRun:
         self._waiting: list[tuple[int, int, User, Any]] = []
         """A heap of (time, tie-breaker, user, the result to send into it)."""
         self._offset_ms = 1_800_000_000_000
-        self.raise_level(level)
+        for machine in (self.machine, self._copy):
+            machine.set_level(0, self.now, level)
 
     def think(self) -> float:
         return self.rng.expovariate(1 / 150)
@@ -61,11 +61,6 @@ class DirectRun:
         """Skip a check of what clients observe, which without a network the model covers."""
 
     record_sent = record_acked = record_cancelled = record_delay = check_received = _ignore
-
-    def raise_level(self, level: int) -> None:
-        for machine in (self.machine, self._copy):
-            machine.set_level(len(self.log), self.now, level)
-        self.model.level_raised(len(self.log), self.now, level)
 
     def start(self, users: Iterable[User]) -> None:
         for user in users:
@@ -81,13 +76,12 @@ class DirectRun:
                 if isinstance(step, float):
                     heappush(waiting, (self.now + int(step), next(self._numbers), user, None))
                     continue
-                if len(self.log) % OUTAGE_EVERY == 1 and self.machine.level >= SetClock.since_level:
+                if len(self.log) % OUTAGE_EVERY == 1:
                     self._offset_ms += self.rng.choice([100, 60_000])
                     self._apply(SetClock(self.now + self._offset_ms))
                 if self.plan.history:
                     step = with_history(self, step)  # type: ignore[arg-type]
-                is_supported = self.machine.codec.level_of(step) <= self.machine.level
-                result = self._apply(step) if is_supported else TOO_NEW
+                result = self._apply(step)
                 resume_ms = self.now + self.rng.choice([0, 2])
                 heappush(waiting, (resume_ms, next(self._numbers), user, result))
 

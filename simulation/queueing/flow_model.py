@@ -45,13 +45,12 @@ class Bucket:
     def tokens(self, now_ms: int) -> Fraction:
         return min(self.uncapped(now_ms), Fraction(burst_of(self.rate)))
 
-    def take(self, sequence: int, now_ms: int, refundable: bool) -> None:
+    def take(self, sequence: int, now_ms: int) -> None:
         rate, left = self.rate, burst_of(self.rate) - self.tokens(now_ms)
         for each in reversed(self.credits):
             self.credits[each] = min(self.credits[each], left)
             left -= self.credits[each]
-        if refundable:
-            self.credits[sequence] = Fraction(1)
+        self.credits[sequence] = Fraction(1)
         self._set(self.tokens(now_ms) - 1, now_ms)
         self._starts = [(sequence, now_ms), *self._starts[:STARTS_CHECKED]]
         for count, (_, at_ms) in enumerate(self._starts, 1):
@@ -197,7 +196,7 @@ class FlowModel:
         )
 
     def begin_receive(self, wanted: int, now_ms: int) -> None:
-        """Decide whether tokens are scarce, from feature level 6."""
+        """Decide whether tokens are scarce."""
         settings, bucket = self._queue.settings, self.bucket
         is_blocked = settings.paused or {*self.limits_reached(None, now_ms)} - {"indexing"}
         if bucket is None or not settings.fair or is_blocked:
@@ -215,15 +214,15 @@ class FlowModel:
         shared = None if key is None else self._key_buckets.get(key)
         return list(filter(None, [self.bucket, self.own[key].bucket or shared]))
 
-    def take_tokens(self, sequence: int, key: Key, now_ms: int, refundable: bool) -> int:
+    def take_tokens(self, sequence: int, key: Key, now_ms: int) -> int:
         """Take the tokens for a message that is about to be leased, and return their number."""
         if self.shares is not None and self.bucket is not None:
             self.shares.serve(key, self._rivals(now_ms), burst_of(self.bucket.rate))
         if self._unseen is not None and key is not None and key not in self._key_buckets:
             self._key_buckets[key] = copy.deepcopy(self._unseen)
         for bucket in self._buckets_of(key):
-            bucket.take(sequence, now_ms, refundable)
-            self.refundable |= {sequence} if refundable else set()
+            bucket.take(sequence, now_ms)
+            self.refundable.add(sequence)
         self._count_tokens(key, now_ms)
         return len(self._buckets_of(key))
 

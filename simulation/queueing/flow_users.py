@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from dss.base.levels import ENFORCED_LEVEL, FLOW_CONTROL_LEVEL, KEY_CONTROL_LEVEL
 from dss.server.core.queues.commands import (
     Ack,
     ChangeKey,
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
     from simulation.queueing.load import QueueWorkload
 
 LIMITED: Final = "limited"
-"""A queue that exists at every feature level, and at times has no limit."""
+"""A queue that at times has no limit."""
 FAIR: Final = "fair"
 FAIR_ORDERED: Final = "fair-ordered"
 QUEUES: Final = (LIMITED, FAIR, FAIR_ORDERED)
@@ -70,19 +69,15 @@ def administrator(load: QueueWorkload, queue: str) -> User:
     settings = QueueSettings(fair=queue != LIMITED, ordered=queue == FAIR_ORDERED)
     while True:
         version += 1
-        if load.model.level >= KEY_CONTROL_LEVEL and rng.random() < (
-            0.15 if settings.fair else 0.4
-        ):
+        if rng.random() < (0.15 if settings.fair else 0.4):
             settings = replace(
                 settings, fair=not settings.fair, key_max_in_flight=None, key_rate=None
             )
-        if queue == FAIR_ORDERED and load.model.level >= ENFORCED_LEVEL and rng.random() < 0.4:
+        if queue == FAIR_ORDERED and rng.random() < 0.4:
             settings = replace(settings, ordered=not settings.ordered, key_max_in_flight=None)
         settings = _changed(rng, queue, settings)
         home = rng.choices([None, load.model.partition, load.model.partition + 1], [4, 15, 1])[0]
         status, _ = yield Configure(queue, 1, version, settings, home)
-        if status == 409 and queue not in load.model.queues and not settings.fair:
-            yield Configure(queue, 1, version, QueueSettings(visibility_ms=1_000))
         yield rng.expovariate(1.0) * (rng.choice([100.0, 3_000.0]) if status == 200 else 300.0)
 
 
@@ -193,7 +188,7 @@ def timer_starter(load: QueueWorkload, duration_ms: int) -> User:
         (LIMITED, QueueSettings(rate=rate)),
         (FAIR, QueueSettings(fair=True, key_rate=rate)),
     ):
-        if load.model.level >= FLOW_CONTROL_LEVEL and name in load.model.queues:
+        if name in load.model.queues:
             yield Configure(name, 1, load.model.queues[name].version + 1, settings)
             yield Send(name, 1, tuple(Message(load.next_body(), key=key) for key in "aabb"))
             yield Receive(name, 4, 100)

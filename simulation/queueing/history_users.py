@@ -4,7 +4,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from dss.base.levels import HISTORY_LEVEL
 from dss.server.core.queues.commands import (
     Ack,
     AckReceiptRanges,
@@ -30,10 +29,8 @@ def everyone(load: QueueWorkload) -> list[User]:
 
 
 def with_history(load: QueueWorkload, command: Any) -> Any:
-    """Add the fields of feature level 7 to another user's command, most of the time."""
+    """Add the fields of histories to another user's command, most of the time."""
     rng = load.rng
-    if load.model.level < HISTORY_LEVEL:
-        return command
     if isinstance(command, Configure):
         settings = replace(command.settings, history_ms=rng.choice([None, 1_000, 3_000, 60_000]))
         return replace(command, settings=settings)

@@ -24,7 +24,6 @@ from dss.server.core.payloads import Payloads
 from dss.server.core.queues.commands import (
     Configure,
     Delivered,
-    DropDead,
     Message,
     QueueSettings,
     Send,
@@ -126,8 +125,6 @@ class QueueWorkload:
 
     def stop(self) -> None:
         """Stop all simulated clients abruptly, without acknowledging the messages they hold."""
-        if self.sim.upgrades.level < DropDead.since_level:
-            self.drops_dead = ()
         self._users = {}
 
     def burst(self, node: SimNode) -> None:

@@ -8,24 +8,11 @@ limits and fair order are in flow_model.py, and its history is in history_model.
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import (
-    BASE_LEVEL,
-    ENFORCED_LEVEL,
-    FLOW_CONTROL_LEVEL,
-    HISTORY_LEVEL,
-    INSTALLATION_LEVEL,
-    KEY_CONTROL_LEVEL,
-    PAYLOAD_FILES_LEVEL,
-    PROVISIONAL_LEVEL,
-    QUEUES_LEVEL,
-    RETRY_REASONS_LEVEL,
-    UNIQUE_IDS_LEVEL,
-)
 from dss.server.common.internal_limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result, Wake
 from dss.server.core.queues import endings
@@ -105,7 +92,7 @@ class PartitionModel:
         """The encoded payload of every message that was ever stored, by sequence number."""
         self.counts: Counter[str] = Counter()
         self._dropped: list[int] = []
-        """The incarnation of each `Drop` from feature level 6 on."""
+        """The incarnation of each `Drop`."""
         self.queues: dict[str, QueueModel] = {}
         self.acked: dict[int, bytes] = {}
         self.discarded: dict[int, bytes] = {}
@@ -117,7 +104,6 @@ class PartitionModel:
         self.rejected_after_cancel: set[int] = set()
         self.clock = ClockModel()
         self.restored_bodies: Counter[bytes] = Counter()
-        self.level = BASE_LEVEL
         self._newest = 0
         self._must_skip_ids = False
         """True from an election until the leader has moved the ids up to a clock."""
@@ -140,14 +126,7 @@ class PartitionModel:
         self._must_skip_ids = True
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
-        if self.level < QUEUES_LEVEL <= level:
-            for queue in self.queues.values():
-                queue.dead = dict(sorted(queue.dead.items()))
-        if self.level == QUEUES_LEVEL:
-            self.counts["backlog_at_level_4"] += self.message_count()
-        if self.level < HISTORY_LEVEL <= level and self._wall_offset_ms:
-            self.clock.read(log_ms, log_ms + self._wall_offset_ms, self._newest)
-        self.level = level
+        """Do nothing: only the marks of backups differ between the levels that are served."""
 
     def exists(self, sequence: int) -> bool:
         """Return True if the message is still in a queue, a dead letter, or in a history."""
@@ -174,7 +153,7 @@ class PartitionModel:
     def restored(self, floor: int) -> PartitionModel:
         """Return the model of a new cluster that is restored from a backup of this moment."""
         new = PartitionModel(self._due_items_max, self._sweep_items_max)
-        new.level, new.now_ms, new._wall_offset_ms = self.level, self.now_ms, self._wall_offset_ms
+        new.now_ms, new._wall_offset_ms = self.now_ms, self._wall_offset_ms
         new._newest, new._token = max(self._newest, floor), floor
         new.queues, new.clock = copy.deepcopy((self.queues, self.clock))
         for queue in new.queues.values():
@@ -210,21 +189,19 @@ class PartitionModel:
             if isinstance(command, Expire):
                 continue
             if isinstance(command, SetClock):
-                assert self.level >= SetClock.since_level, f"{command} at level {self.level}"
-                if self.level >= UNIQUE_IDS_LEVEL:
-                    self._skip_ids(command.wall_ms or command.own_ms)
-                if self.level >= HISTORY_LEVEL and (command.wall_ms or command.own_ms):
+                self._skip_ids(command.wall_ms or command.own_ms)
+                if command.wall_ms or command.own_ms:
                     self.clock.read(log_ms, command.wall_ms or command.own_ms, self._newest)
                 self.has_wall_clock = command.wall_ms is not None
                 if command.wall_ms is not None:
                     self._wall_offset_ms = command.wall_ms - log_ms
-                    if not self._newest and self.level >= INSTALLATION_LEVEL:
+                    if not self._newest:
                         self._newest = max(0, 500 * command.wall_ms)
             elif isinstance(command, Configure):
                 assert status == self._configure(command), f"{command}: {status}"
             elif isinstance(command, Drop):
                 self._drop(command.queue, command.incarnation)
-                self._dropped += [command.incarnation] * (self.level >= INSTALLATION_LEVEL)
+                self._dropped.append(command.incarnation)
             elif not self._queues_exist(command):
                 assert status in (404, 503), f"{command}: {status}, and there is no queue"
             elif getattr(command, "key", None) and not self.queues[command.queue].settings.fair:
@@ -253,10 +230,7 @@ class PartitionModel:
         return target != command.queue and self.queues[target].settings.has_flow_control
 
     def _fire_timers(self) -> None:
-        """Fire a limited number of due timers, in order of time and then of sequence number.
-
-        Below PAYLOAD_FILES_LEVEL, one millisecond's timers fire together, even beyond the limit.
-        """
+        """Fire a limited number of due timers, in order of time and then of sequence number."""
         left, times = self._due_items_max, 0
         queues, wall_ms = self.queues.values(), self.now_ms + self._wall_offset_ms
         while True:
@@ -265,13 +239,11 @@ class PartitionModel:
             if not due:
                 return
             times += 1
-            if left <= 0 or (times > DUE_TIMES_MAX and self.level >= PAYLOAD_FILES_LEVEL):
+            if left <= 0 or times > DUE_TIMES_MAX:
                 self.counts["timers_postponed"] += 1
                 return
             batch = [one for one in due if one[0] == due[0][0]]
-            for when, sequence, name in batch[
-                : left if self.level >= PAYLOAD_FILES_LEVEL else None
-            ]:
+            for when, sequence, name in batch[:left]:
                 left -= 1
                 queue = self.queues[name]
                 message = queue.messages[sequence]
@@ -295,7 +267,7 @@ class PartitionModel:
             self._return(queue, sequence, 0)
         else:
             self.counts["drained_leases"] += message.draining
-            message.interruptions += self.level >= PROVISIONAL_LEVEL and not message.draining
+            message.interruptions += not message.draining
             self._requeue(queue, sequence, "expired")
 
     def _end_delay(self, queue: QueueModel, sequence: int) -> None:
@@ -305,13 +277,9 @@ class PartitionModel:
         if not queue.is_blocked(sequence):
             self._requeue(queue, sequence, "nacked")
 
-    def _sweep_order(self, sequences: Iterable[int]) -> list[int]:
-        """Return `sequences`, given in order of arrival, in the order that a sweep takes them."""
-        return sorted(sequences) if self.level >= PAYLOAD_FILES_LEVEL else list(sequences)
-
     def _expire(self, queue: QueueModel, sequence: int) -> None:
         """Remove a message whose TTL has passed. Dead-letter it if a delivery had failed before."""
-        if queue.messages[sequence].failed and self.level >= PAYLOAD_FILES_LEVEL:
+        if queue.messages[sequence].failed:
             self._dead_letter(queue, sequence, "ttl", "expired after a failed attempt")
         else:
             self._discard(queue, sequence, Ending(endings.TTL_EXPIRED))
@@ -385,7 +353,7 @@ class PartitionModel:
             self.counts[f"cancelled_when_{cause}"] += 1
             self._discard(queue, sequence, Ending(endings.CANCELLED, reason, report))
             return
-        if message.leased and message.dead_headers is None and self.level >= RETRY_REASONS_LEVEL:
+        if message.leased and message.dead_headers is None:
             # The simulation scales the limit on distinct failures down to that of a sweep.
             message.errors = (reason, "") if self._sweep_items_max < SWEEP_ITEMS_MAX else (reason,)
         once_more = message.leased and message.final_delivery
@@ -400,8 +368,7 @@ class PartitionModel:
 
     def _redeliver(self, queue: QueueModel, sequence: int, delay_ms: int) -> None:
         self._delay(queue.messages[sequence], delay_ms)
-        if self.level >= ENFORCED_LEVEL:
-            self.counts["blocked_after_lease"] += queue.block_if_behind(sequence, self.now_ms)
+        self.counts["blocked_after_lease"] += queue.block_if_behind(sequence, self.now_ms)
 
     def _delay(self, message: ModelMessage, delay_ms: int) -> None:
         if delay_ms and self.has_wall_clock:
@@ -422,7 +389,7 @@ class PartitionModel:
         if message.cancelled:  # The task has failed before its consumer could stop it.
             self.counts["rejected_after_cancel"] += 1
             self.rejected_after_cancel.add(sequence)
-        message.errors = (reason if self.level >= QUEUES_LEVEL else "",)
+        message.errors = (reason,)
         target = self.queues.get(queue.settings.dead_letter_queue or "")
         if target and target.settings.is_enforced and (limit := target.settings.max_bytes):
             held = [*target.messages.values(), *(letter.message for letter in target.dead.values())]
@@ -439,10 +406,7 @@ class PartitionModel:
             }
             self._reenqueue(target, sequence, message)
             self._leave(queue, sequence, endings.FAILED)
-        elif self.level < QUEUES_LEVEL:
-            queue.dead[sequence] = ModelDeadLetter(message, 0, None, "")
         else:
-            report = report if self.level >= RETRY_REASONS_LEVEL else None
             self.counts["reports_kept"] += report is not None
             queue.dead[sequence] = ModelDeadLetter(message, self.now_ms, cause, reason, report)
 
@@ -466,15 +430,13 @@ class PartitionModel:
     def _configure(self, command: Configure) -> int:
         """Apply the command, and return its status."""
         name, settings = command.queue, command.settings
-        assert self.level >= FLOW_CONTROL_LEVEL or not settings.has_flow_control, command
-        assert self.level >= HISTORY_LEVEL or settings.history_ms is None, command
         queue = self.queues.get(name)
         is_outdated = command.drops is not None and command.drops < len(self._dropped)
         if queue is None and is_outdated and command.incarnation <= max(self._dropped):
             self.counts["revivals_refused"] += 1
             return 404
         if queue is None or queue.incarnation < command.incarnation:
-            if queue and (queue.messages or queue.dead) and self.level >= INSTALLATION_LEVEL:
+            if queue and (queue.messages or queue.dead):
                 self.counts["replacements_refused"] += 1
                 return 409
             self._drop(name, command.incarnation)
@@ -483,16 +445,18 @@ class PartitionModel:
             )
         elif queue.incarnation == command.incarnation and command.version > queue.version:
             old, queue.version = queue.settings, command.version
-            fair = settings.fair if self.level >= KEY_CONTROL_LEVEL else old.fair
-            ordered = settings.ordered if self.level >= ENFORCED_LEVEL else old.ordered
-            if ordered != old.ordered:
-                queue.settings = msgspec.structs.replace(old, ordered=ordered)
+            if settings.ordered != old.ordered:
+                queue.settings = msgspec.structs.replace(old, ordered=settings.ordered)
                 self.counts["ordered_with_leases"] += queue.order_changed(self.now_ms)
-            queue.settings = msgspec.structs.replace(settings, ordered=ordered, fair=fair)
-            if fair != old.fair:
+            queue.settings = settings
+            if settings.fair != old.fair:
                 queue.flow.fairness_changed()
                 self._index(queue)
-            if (old.rate, old.key_rate, old.fair) != (settings.rate, settings.key_rate, fair):
+            if (old.rate, old.key_rate, old.fair) != (
+                settings.rate,
+                settings.key_rate,
+                settings.fair,
+            ):
                 queue.flow.keep_credits(set())
                 self.counts["buckets_changed"] += queue.flow.bucket_count
         else:
@@ -501,7 +465,6 @@ class PartitionModel:
         return 200
 
     def _control(self, queue: QueueModel, command: Pause | Resume | ChangeKey) -> Settled:
-        assert self.level >= command.since_level, f"{command} at level {self.level}"
         flow = queue.flow
         if isinstance(command, Resume):
             flow.paused_until_ms = 0
@@ -527,7 +490,6 @@ class PartitionModel:
             self.discarded |= {at: one.message.body for at, one in queue.dead.items()}
 
     def _restore(self, queue: QueueModel, command: Restore) -> Restored:
-        assert self.level >= command.since_level, f"{command} at level {self.level}"
         before, entries = self._newest, 0
         history = () if queue.settings.history_ms is None else command.history
         for item in sorted([*command.messages, *history], key=lambda item: item.position):
@@ -577,8 +539,7 @@ class PartitionModel:
         message.unique_id = unique_id
 
     def _add(self, queue: QueueModel, item: MessageWithOptions) -> int:
-        is_safe = not self._must_skip_ids or self.level < UNIQUE_IDS_LEVEL
-        assert is_safe, "a leader issues an id that a lost state of its partition may have issued"
+        assert not self._must_skip_ids, "a leader issues an id that a lost state may have issued"
         self._newest += 1
         sent, now_ms = item.message, self.now_ms
         delay_ms = item.delay_ms or sent.delay_ms
@@ -606,7 +567,6 @@ class PartitionModel:
         return Sent(first)
 
     def _send_with_options(self, queue: QueueModel, command: SendWithOptions) -> SentWithOptions:
-        assert self.level >= command.since_level, f"{command} at level {self.level}"
         sequences, duplicates = [], []
         for position, item in enumerate(command.messages):
             known = queue.ids.get(item.dedup_id or "")
@@ -650,15 +610,13 @@ class PartitionModel:
         """Lease as many visible messages as the limits allow, choosing one at a time."""
         visibility_ms = command.visibility_ms or queue.settings.visibility_ms
         delivered: list[Delivered] = []
-        if refundable := self.level >= KEY_CONTROL_LEVEL:
-            queue.flow.keep_credits({at for at, one in queue.messages.items() if one.leased})
-            queue.flow.begin_receive(command.max, self.now_ms)
+        queue.flow.keep_credits({at for at, one in queue.messages.items() if one.leased})
+        queue.flow.begin_receive(command.max, self.now_ms)
         while len(delivered) < command.max and (sequence := queue.flow.first(self.now_ms)):
             message = queue.messages[sequence]
             # The message's TTL timer has not fired yet. Expiring it unblocks its key.
             if 0 < message.expires_ms <= self.now_ms:
-                at_limit = self._expired_by_receives >= self._due_items_max
-                if at_limit and self.level >= PAYLOAD_FILES_LEVEL:
+                if self._expired_by_receives >= self._due_items_max:
                     break
                 self._expired_by_receives += 1
                 self._expire(queue, sequence)
@@ -670,15 +628,15 @@ class PartitionModel:
                 self.counts["scarce_tokens"] += bool(
                     queue.flow.shares and queue.flow.shares.is_scarce
                 )
-            taken = queue.flow.take_tokens(sequence, message.key, self.now_ms, refundable)
+            taken = queue.flow.take_tokens(sequence, message.key, self.now_ms)
             self.counts["tokens_taken"] += taken
             message.leased, message.until_ms = True, self.now_ms + visibility_ms
             queue.flow.rank(message.key)
             message.deliveries += 1
-            message.secret = command.secret if self.level >= PAYLOAD_FILES_LEVEL else 0
-            message.unstarted = command.provisional and self.level >= PROVISIONAL_LEVEL
+            message.secret = command.secret
+            message.unstarted = command.provisional
             message.final_delivery = message.draining = False
-            self._token += self.level >= QUEUES_LEVEL
+            self._token += 1
             delivered.append(
                 Delivered(
                     sequence,
@@ -747,7 +705,7 @@ class PartitionModel:
             if command.reason:  # It may replace the last error.
                 message.errors = (*message.errors[:1], "")
             message.interruptions *= not command.snoozed
-            message.interruptions += command.interrupted and self.level >= PROVISIONAL_LEVEL
+            message.interruptions += command.interrupted
             if command.interrupted and message.interruptions > INTERRUPTIONS_MAX:
                 reason = "interrupted too many times"
                 self._requeue(queue, sequence, "nacked", command.delay_ms, reason)
@@ -778,7 +736,6 @@ class PartitionModel:
         return Withdrawn(tuple(missing), tuple(leased))
 
     def _cancel(self, queue: QueueModel, command: Cancel) -> Withdrawn:
-        assert self.level >= HISTORY_LEVEL, f"{command} at level {self.level}"
         sequence = command.sequence
         message = queue.messages.get(sequence)
         if message is None:
@@ -792,7 +749,6 @@ class PartitionModel:
         return Withdrawn()
 
     def _trim_history(self, queue: QueueModel, command: TrimHistory) -> BulkResult:
-        assert self.level >= HISTORY_LEVEL, f"{command} at level {self.level}"
         self._kept.difference_update(queue.history)
         result = trim(queue.history, command, self._sweep_items_max)
         self._kept.update(queue.history)
@@ -812,7 +768,7 @@ class PartitionModel:
         return BulkResult(self.counts["promoted"] - before)
 
     def _purge(self, queue: QueueModel, command: Purge) -> BulkResult:
-        found = self._sweep_order(at for at, one in queue.messages.items() if not one.leased)
+        found = sorted(at for at, one in queue.messages.items() if not one.leased)
         taken = found[: self._sweep_items_max]
         for sequence in taken:
             self._discard(queue, sequence, Ending(endings.DELETED))
@@ -824,7 +780,7 @@ class PartitionModel:
         if command.sequences:
             found = {at: queue.dead.pop(at) for at in command.sequences if at in queue.dead}
             return found, BulkResult(len(found))
-        taken = self._sweep_order(queue.dead)[: self._sweep_items_max]
+        taken = sorted(queue.dead)[: self._sweep_items_max]
         found = {at: queue.dead.pop(at) for at in taken}
         self.counts["partial_sweeps"] += bool(queue.dead)
         return found, BulkResult(len(found), bool(queue.dead), self.now_ms)
@@ -839,7 +795,7 @@ class PartitionModel:
         redriven = {sequence: letter.message for sequence, letter in letters.items()}
         origins = {
             at: message.dead_headers["dss-dead-queue"]
-            for at in command.sequences or self._sweep_order(queue.messages)
+            for at in command.sequences or sorted(queue.messages)
             if (message := queue.messages.get(at)) is not None
             and message.dead_headers is not None
             and not message.leased

@@ -64,11 +64,7 @@ class ModelMessage(msgspec.Struct):
 
 
 class ModelDeadLetter(msgspec.Struct, frozen=True):
-    """A dead-lettered message, with the time and cause of its failure.
-
-    These details are recorded only if the partition's feature level (data format version) is 3 or
-    higher.
-    """
+    """A dead-lettered message, with the time and cause of its failure."""
 
     message: ModelMessage
     since_ms: int

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import FLOW_CONTROL_LEVEL, QUEUES_LEVEL
 from dss.server.core.machine import Result, SnapshotData
 from dss.server.core.payloads import LivePayloads, PayloadBuffer
 from dss.server.core.queues.commands import Delivered, Receive
@@ -50,8 +49,7 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
         (
             (name, queue.incarnation, queue.version, queue.settings, queue.counters),
             _rows(queue.messages.in_order()),
-            # Below QUEUES_LEVEL, a snapshot does not preserve the order of the dead letters.
-            _rows(queue.dead.in_order() if machine.level >= QUEUES_LEVEL else queue.dead.records()),
+            _rows(queue.dead.in_order()),
             _rows(queue.history.records()),
             list(queue.dedup_ids.entries(log_ms - queue.settings.dedup_window_ms)),
             sorted(queue.unique_ids.save()),
@@ -131,7 +129,7 @@ class ObservedPartition(ObservedPayloads):
         self._promptness.check(index, self.inner)
         if is_first:
             check_life_cycles(index, self.inner, self._model)
-        if is_first and index % BACKUP_EVERY == 0 and self.level >= FLOW_CONTROL_LEVEL:
+        if is_first and index % BACKUP_EVERY == 0:
             self._check_backup(log_ms)
         return results
 

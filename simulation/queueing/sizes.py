@@ -6,13 +6,6 @@ from collections.abc import Iterator
 from typing import Final
 from unittest import mock
 
-from dss.base.levels import (
-    BASE_LEVEL,
-    FLOW_CONTROL_LEVEL,
-    KEY_CONTROL_LEVEL,
-    PAYLOAD_FILES_LEVEL,
-    QUEUES_LEVEL,
-)
 from dss.base.limits import MIB
 from dss.server.core.queues.endings import GENERATION_ENDINGS
 from dss.server.engine.payloads import PayloadManager
@@ -35,8 +28,6 @@ class QueuePlan:
         self.due_items_max = rng.choice([2, 5, 1_000])
         self.sweep_items_max = rng.choice([3, 10, 1_000])
         self.maintain_every_ms = rng.choice([20, 100, 1_000])
-        self.old_level = rng.choice([BASE_LEVEL, QUEUES_LEVEL, PAYLOAD_FILES_LEVEL])
-        """The feature level of the release from which the nodes are upgraded."""
         self.upgrade_share = rng.choice([0.3, 0.6, 1.25])
         """The duration of a rolling upgrade, as a fraction of the fault phase."""
         self.fault_every_ms = rng.choice([0.0, 200.0, 200.0, 1_000.0])
@@ -51,10 +42,6 @@ class QueuePlan:
         self.restores = True
         """Whether the workload recreates and restores queues."""
         # New draws go last, so that the seeds in zoo/seeds.json keep their other parameters.
-        if rng.random() < 0.25:
-            self.old_level = FLOW_CONTROL_LEVEL
-        elif rng.random() < 0.25:
-            self.old_level = KEY_CONTROL_LEVEL
         self.history = rng.random() < 0.5
         """Whether the workload includes histories and cancellations."""
         self.recent_endings = rng.choice([16, GENERATION_ENDINGS])

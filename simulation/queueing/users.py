@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dss.base.levels import ENFORCED_LEVEL
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
@@ -70,29 +69,23 @@ def administrator(load: QueueWorkload) -> User:
         for queue in (*QUEUES, BACKLOG):
             status = 0
             while status != 200:
-                settings = _settings(load, queue, old=status == 409)
+                settings = _settings(load, queue)
                 status, _ = yield Configure(queue, 1, version, settings)
                 yield load.rng.uniform(1.0, 100.0)
-                if status == 409 and queue == ORDERED and queue not in load.model.queues:
-                    # `ordered` may be fixed, so wait until the feature level allows it.
-                    break
-        late = ORDERED not in load.model.queues
-        yield 500.0 if late else load.rng.expovariate(1.0) * 10_000.0
+        yield load.rng.expovariate(1.0) * 10_000.0
 
 
-def _settings(load: QueueWorkload, queue: str, old: bool) -> QueueSettings:
-    """Return random queue settings. With `old`, set only those that old releases support."""
+def _settings(load: QueueWorkload, queue: str) -> QueueSettings:
+    """Return random queue settings."""
     rng = load.rng
     settings = QueueSettings(
         visibility_ms=rng.choice([100, 1_000, 5_000]), max_deliveries=rng.choice([1, 2, 5])
     )
-    if old:
-        return settings
     made = load.model.queues.get(queue)
     ordered = made.settings.ordered if made is not None else queue == ORDERED
-    if queue == ORDERED and load.model.level >= ENFORCED_LEVEL:
+    if queue == ORDERED:
         ordered = rng.random() < 0.7
-    if queue == DEAD and load.model.level >= ENFORCED_LEVEL:
+    if queue == DEAD:
         managed = Managed("a DSSQueue", (), enforced=rng.random() < 0.7)
         settings = msgspec.structs.replace(settings, managed=managed, max_bytes=100)
     return msgspec.structs.replace(
@@ -188,7 +181,7 @@ def consumer(load: QueueWorkload, queues: Sequence[str] = QUEUES) -> User:
         receipts = _receipts(taken)
         old = [*old, *receipts][-OLD_RECEIPTS:]
         if rng.random() < 0.3:  # The receive was cancelled while its response was in transit.
-            yield from _release(queue, receipts)
+            yield Release(queue, receipts)
             continue
         if taken[0].lost_leases is not None and (started := receipts[: rng.randint(0, want)]):
             yield Extend(queue, started, 500, started=True, final_delivery=rng.random() < 0.5)
@@ -228,7 +221,7 @@ def _settle(
         if status == 409:
             yield Nack(queue, some, delay_ms)
     if receipts[failed:]:
-        yield from _release(queue, receipts[failed:])
+        yield Release(queue, receipts[failed:])
 
 
 def acknowledge(load: QueueWorkload, queue: str, receipts: Deliveries) -> User:
@@ -239,17 +232,6 @@ def acknowledge(load: QueueWorkload, queue: str, receipts: Deliveries) -> User:
         if status not in (503, 504):
             return
         yield load.rng.uniform(5.0, 100.0)
-
-
-def _release(queue: str, receipts: Deliveries) -> User:
-    """Return messages to the queue without counting a failed attempt.
-
-    A partition whose feature level (data format version) is below 3 refuses the `Release` command.
-    In that case, nack the messages instead, as the real queue service does.
-    """
-    status, _ = yield Release(queue, receipts)
-    if status == 409:
-        yield Nack(queue, receipts)
 
 
 def batcher(

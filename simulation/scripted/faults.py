@@ -4,7 +4,7 @@ import errno
 from collections.abc import Callable
 from typing import Final, cast
 
-from dss.base.levels import FEATURE_LEVEL
+from dss.base.levels import FEATURE_LEVEL, SERVED_LEVEL_MIN
 from dss.server.engine.group import Group
 from simulation.chaos import Chaos
 from simulation.raftsim import Simulation
@@ -13,8 +13,6 @@ from simulation.sequences.events import Event, Kind
 from simulation.sequences.state import State
 from simulation.simnode import SimNode
 
-OLD_LEVEL: Final = 5
-"""The feature level of release 0.2.0. An old node runs today's code, limited to this level."""
 SHUTDOWN_MS_MAX: Final = 5_000.0
 FAILED_WRITES: Final = 1_000
 """More writes than a process attempts on a full disk."""
@@ -93,7 +91,10 @@ class Faults(Chaos):
 
     def restart(self, node: SimNode) -> None:
         if not node.alive:
-            node.supported_level = OLD_LEVEL if node.node_id in self.state.old else FEATURE_LEVEL
+            # An old node runs today's code, limited to the level of the previous release.
+            node.supported_level = (
+                SERVED_LEVEL_MIN if node.node_id in self.state.old else FEATURE_LEVEL
+            )
             self._set_disk(node)
             node.guard(node.start)
 

@@ -3,7 +3,6 @@
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
-from dss.base.levels import FULL_DISK_LEVEL
 from dss.base.limits import MIB
 from dss.base.tasks import TaskSet
 from dss.server.common.internal_limits import DISK_CHECK_MS, PEER_SILENCE_MS
@@ -74,10 +73,6 @@ class SimHost(GroupViews):
 
     async def run_monitors(self) -> None:
         host, node = cast(Host, self), self._node
-        if node.supported_level < FULL_DISK_LEVEL:  # Such a release exits when its disk is full.
-            await self._heartbeats.start()
-            await BridgeMonitor(host, lambda: True).start()
-            return
         disk = DiskMonitor(
             host, cast(DiskMeter, SimMeter(node)), self._heartbeats, on_refusing=lambda _: None
         )

@@ -38,10 +38,10 @@ class Kind(StrEnum):
     REMOVE = "remove"
     """Scale down by the last node of a role."""
     OLD = "old"
-    """Bootstrap the cluster with release 0.2.0 on the named nodes. Only valid as the first event,
-    because a cluster without such a node raises its feature level and then refuses that release."""
+    """Bootstrap the cluster with the previous release on the named nodes. Only valid as the first
+    event, because a cluster without such a node raises its level, and then refuses that release."""
     UPGRADE = "upgrade"
-    """Restart a node of release 0.2.0 gracefully, with the current release."""
+    """Restart a node of the previous release gracefully, with the current release."""
     FLUSH = "flush"
     """Delete all records of the backing store."""
     THROTTLE = "throttle"

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dss.server.core.machine import Result
 from dss.server.core.payloads import LivePayloads
-from dss.server.core.queues import settlements, snapshots
+from dss.server.core.queues import snapshots
 from dss.server.core.queues.blocks import OUTCOME
 from dss.server.core.queues.commands import Cancel, TrimHistory
 from dss.server.core.queues.endings import DELETED, FAILED, TTL_EXPIRED, Ending, RecentEndings
@@ -270,13 +270,6 @@ def last_send_is_dated_after_the_outage() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def clock_is_stored_below_level_7() -> Iterator[None]:
-    """Planted bug: a snapshot of feature level 6 has a field that the level does not define."""
-    with mock.patch.object(settlements, "HISTORY_LEVEL", 0):
-        yield
-
-
-@contextlib.contextmanager
 def outdated_ending_is_reported() -> Iterator[None]:
     """Planted bug: a redriven message shows its earlier failure once its real end is forgotten."""
     with mock.patch.object(RecentEndings, "forget"):
@@ -303,6 +296,5 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     trim_follows_the_order_of_sends,
     outages_lost_in_a_snapshot,
     last_send_is_dated_after_the_outage,
-    clock_is_stored_below_level_7,
     outdated_ending_is_reported,
 )

@@ -7,16 +7,14 @@ from unittest import mock
 
 import msgspec
 
-from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.server.core.machine import Result
-from dss.server.core.queues import blocks, receives, settlements
+from dss.server.core.queues import blocks, settlements
 from dss.server.core.queues.blocks import Block
 from dss.server.core.queues.commands import Ack, Delivery, Nack, Release, Withdraw
 from dss.server.core.queues.endings import TTL_EXPIRED, Ending
 from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.queue import Queue
-from dss.server.core.queues.receipts import SECRET_MIN
 from dss.server.core.queues.records import LEASED, NO_FAILURE, READY, Record
 from dss.server.core.queues.settlements import AnyAck
 from dss.server.core.queues.timers import TimerHeap
@@ -352,20 +350,13 @@ def snapshot_reuses_a_changed_block() -> Iterator[None]:
 
 @contextlib.contextmanager
 def simultaneous_timers_exceed_the_limit() -> Iterator[None]:
-    """Planted bug: fire all timers of one millisecond in one entry, as feature level 3 does."""
+    """Planted bug: fire all timers of one millisecond in one entry."""
     original = TimerHeap.first_due
 
     def broken(self: TimerHeap, now_ms: int, limit: int | None) -> Any:
         return original(self, now_ms, None)
 
     with mock.patch.object(TimerHeap, "first_due", broken):
-        yield
-
-
-@contextlib.contextmanager
-def sweep_keeps_the_arrival_order() -> Iterator[None]:
-    """Planted bug: keep the order of arrival at feature level 4, whose snapshots omit it."""
-    with mock.patch.object(MessageIndex, "forget_arrival"):
         yield
 
 
@@ -399,29 +390,6 @@ def secret_lost_in_a_snapshot() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def secret_is_used_below_level_4() -> Iterator[None]:
-    """Planted bug: store a secret while replicas of an older release may ignore it."""
-    with mock.patch.object(receives, "PAYLOAD_FILES_LEVEL", 0):
-        yield
-
-
-@contextlib.contextmanager
-def older_receipts_end_at_level_4() -> Iterator[None]:
-    """Planted bug: the rise to feature level 4 invalidates the receipts of current leases."""
-    original = QueueMachine.set_level
-
-    def broken(self: QueueMachine, index: int, log_ms: int, level: int) -> None:
-        original(self, index, log_ms, level)
-        for queue in self._queues.values() if level >= PAYLOAD_FILES_LEVEL else ():
-            for record in [each for each in queue.messages.records() if each.state == LEASED]:
-                span = queue.messages.row(record.sequence)
-                span.block.set(blocks.RECEIPT, span.start, SECRET_MIN)
-
-    with mock.patch.object(QueueMachine, "set_level", broken):
-        yield
-
-
-@contextlib.contextmanager
 def restore_position_lost_in_a_snapshot() -> Iterator[None]:
     """Planted bug: a replica forgets how far a restore has come, so a retry adds duplicates."""
     with after_restore(lambda machine, queue: queue.restores.clear()):
@@ -430,7 +398,7 @@ def restore_position_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def new_incarnation_deletes_messages() -> Iterator[None]:
-    """Planted bug: at every feature level, `Configure` replaces a queue that holds messages."""
+    """Planted bug: `Configure` replaces a queue that holds messages."""
     with mock.patch("dss.server.core.queues.machine.INSTALLATION_LEVEL", 2**31):
         yield
 
@@ -460,11 +428,8 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     timer_lost_when_rows_move,
     snapshot_reuses_a_changed_block,
     simultaneous_timers_exceed_the_limit,
-    sweep_keeps_the_arrival_order,
     delivery_count_replaces_the_secret,
     secret_lost_in_a_snapshot,
-    secret_is_used_below_level_4,
-    older_receipts_end_at_level_4,
     restore_position_lost_in_a_snapshot,
     new_incarnation_deletes_messages,
 )

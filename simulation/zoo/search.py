@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from simulation.moving.world import Moving
+from simulation.old_data import OldData
 from simulation.plan import seeds_with
 from simulation.raftsim import Simulation
 from simulation.zoo import (
@@ -23,6 +24,7 @@ from simulation.zoo import (
     lock_modes,
     locks,
     moving,
+    old_data,
     payloads,
     queueing,
     timers,
@@ -48,6 +50,7 @@ ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
         *history.BUGS,
         *payloads.BUGS,
         *moving.BUGS,
+        *old_data.BUGS,
         *timers.BUGS,
         *timers.LOCK_BUGS,
         *timers.QUEUE_BUGS,
@@ -76,6 +79,8 @@ def record_seed(bug: str, seed: int) -> None:
 
 
 def world_of(bug: str) -> type[Moving | Simulation]:
+    if ZOO[bug] in old_data.BUGS:
+        return OldData
     return Moving if ZOO[bug] in moving.BUGS else Simulation
 
 

@@ -75,7 +75,7 @@ def test_generated_commands__agree_with_the_model_and_with_a_restored_copy(seed)
 @pytest.mark.parametrize("seed", range(5))
 def test_pauses_end_and_buckets_refill_in_one_entry__the_machine_agrees_with_the_model(seed):
     rng, machine, model = random.Random(seed), QueueMachine(0), PartitionModel()
-    model.level = machine.level = FEATURE_LEVEL
+    machine.level = FEATURE_LEVEL
     commands = [
         Configure("jobs", 1, 1, QueueSettings(fair=True, key_rate=Rate(1))),
         Send("jobs", 1, tuple(Message(b"", key=key) for key in "abcde" * 2)),

@@ -11,7 +11,6 @@ from itertools import islice
 import msgspec
 import pytest
 
-from dss.base.levels import HISTORY_LEVEL
 from dss.server.core.machine import join_items
 from dss.server.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
 from dss.server.core.queues.machine import QueueMachine
@@ -47,13 +46,9 @@ def everyone(run):
 
 
 def run_with_history(seed: int, entries: int) -> Counter[str]:
-    """Run all users. With an odd seed, the partition starts at the previous feature level."""
-    run = DirectRun(seed, HISTORY_LEVEL - seed % 2)
+    run = DirectRun(seed)
     run.plan.history = True
     run.start(everyone(run))
-    if seed % 2:
-        run.run(entries // 4)
-        run.raise_level(HISTORY_LEVEL)
     run.run(entries)
     return run.model.counts
 
@@ -112,7 +107,7 @@ def test_idle_partition_with_a_history__learns_the_time_after_an_outage_and_is_t
 REPLAY = """
 import msgspec, pickle, sys
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.queues.machine import QueueMachine
 
 machine, snapshots = QueueMachine(0), []
 machine.set_level(0, 0, FEATURE_LEVEL)
@@ -126,9 +121,9 @@ pickle.dump((FEATURE_LEVEL, snapshots), sys.stdout.buffer)
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
-def test_log_of_level_6__gives_the_results_and_snapshots_of_release_0_3_0(released):
-    run = DirectRun(1, level=6)
+@pytest.mark.parametrize("released", ["0d4205d5"], indirect=True)
+def test_log_of_level_7__gives_the_results_and_snapshots_of_release_0_4_0(released):
+    run = DirectRun(1, level=7)
     run.start(everyone(run))
     run.run(1_000)
     codec = run.machine.codec
@@ -141,7 +136,7 @@ def test_log_of_level_6__gives_the_results_and_snapshots_of_release_0_3_0(releas
         check=True,
     )
     level, steps = pickle.loads(replay.stdout)
-    assert level == 6
+    assert level == 7
 
     # Queues share equal settings within a process. An earlier test's copy can encode differently,
     # because msgspec omits a value only if it is the default object itself.

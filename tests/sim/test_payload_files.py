@@ -24,7 +24,7 @@ def test_queue_seeds__reach_every_payload_event(caplog):
     caplog.set_level(logging.CRITICAL, "dss")
     missing = {
         "spilled_bytes", "read_from_disk", "compactions", "repairs", "catch_up_fetches",
-        "peer_reads", "backlog_at_level_4", "timers_postponed", "partial_sweeps", "payload_corrupt",
+        "peer_reads", "timers_postponed", "partial_sweeps", "payload_corrupt",
         "payload_truncate", "payload_lose", "payload_error", "payload_crash", "crash_in_catch_up",
         "reclaims_during_reads", "catch_up_frees", "catch_up_stalls",
     }  # fmt: skip

@@ -20,19 +20,18 @@ LATE_MS = 5_000
 class Quiet(Simulation):
     """Three nodes with one group. Only the test sends requests and injects faults."""
 
-    def __init__(self, workload, level=5):
+    def __init__(self, workload):
         plan = Plan.of(1)
         plan.nodes, plan.workloads, plan.net = 3, (workload,), NetFaults()
         plan.drift = plan.joins_ms = plan.sync_ms = 0.0
         plan.settings = RaftSettings(heartbeat_ms=100, quiesce_after=2)
         super().__init__(1, plan=plan)
         self.chaos.active = False
-        self.upgrades.scenario, self.upgrades.old_level = "old", level
+        self.upgrades.scenario = "new"
         self.upgrades.start()
         for node in self.nodes.values():
             node.start()
         self.wait(3_000)
-        assert self.leader.machine(1).level == level
         if workload == "queues":
             self.do(c.Configure("q", 1, 1, c.QueueSettings(dedup_window_ms=40_000)))
 
@@ -65,9 +64,8 @@ class Quiet(Simulation):
         self._converge()
 
 
-@pytest.mark.parametrize("level", [4, 5])
-def test_dedup_window__counts_uptime_but_not_downtime(level):
-    group = Quiet("queues", level)
+def test_dedup_window__counts_uptime_but_not_downtime():
+    group = Quiet("queues")
     group.send(dedup_id="a")
     group.wait(35_000)
     group.outage()

@@ -28,8 +28,7 @@ def test_a_seed__keeps_every_invariant_and_converges(seed: int):
 
 def test_expired_message_released_and_receive_in_one_entry__its_key_is_unblocked():
     machine, account = QueueMachine(0), PartitionModel()
-    machine.set_level(0, 0, 3)
-    account.level_raised(0, 0, 3)
+    machine.set_level(0, 0, FEATURE_LEVEL)
     short, long = (c.MessageWithOptions(c.Message(b"1", key="k"), ttl_ms=ms) for ms in (5, None))
     made = c.Configure("q", 1, 1, c.QueueSettings(ordered=True))
     for log_ms, entry in (

@@ -129,27 +129,7 @@ BACKUP_MARKS_LEVEL: Final = 8
 """The lowest feature level at which a backup can mark a partition (core/queues/marks.py)."""
 
 LEVELS: Final[dict[int, str]] = {
-    1: "the basic behaviour of locks, queues and the cache",
-    2: "snapshots record their feature level; locks: saved wait queue positions expire, "
-    "retries of a waiting request share its result, cluster-wide limits on waiters and holders",
-    3: "queues: ordering by key, priorities, message TTLs, deduplication, reading and redriving "
-    "dead letters, release without counting an attempt, partial updates of settings, record "
-    "batches; cache: another node serves a node's keys during its graceful shutdown",
-    4: "queues: payloads on disk, a number of partitions per queue, max_bytes, receipts that "
-    "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
-    "letter; cache: waiting for a key without polling, deduplication of retried writes",
-    5: "queues: concurrency and rate limits, fairness between keys, unique messages, "
-    "delays count downtime, a task that never started uses no attempt, and messages "
-    "keep the reason and traceback of their last failure; locks: a leader change does not restart "
-    "session TTLs, a force-release can name its holders, and keepalives report force-released "
-    "locks; cache: the Redis pair",
-    6: "an installation id, recovery from one replica; queues: restoring one queue, timed "
-    "pauses, limits for one key, making a queue fair, refunds of unused tokens; cache: a "
-    "prompt takeover from a node that no survivor has met",
-    7: "queues: a history of finished tasks, cancelling a task that a worker has received, "
-    "message ids do not repeat after the data returns to a snapshot, and a DSSQueue can change "
-    "`ordered` and `partitions`",
     8: "locks: an acquire without an `owner` is not re-entrant; queues: a backup keeps the work "
     "that moves between partitions while it runs",
 }
-"""The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""
+"""The features that each level adds. Every level above SERVED_LEVEL_MIN must have an entry."""

@@ -19,8 +19,8 @@ from dss.client.errors import error_of
 from dss.server.core.locks import rejections
 
 VALUES = {
-    "str": 'lock "a"', "int": 409, "int | None": 9, "dict[str, Any]": {"code": "c"}, "Any": 0,
-    "web.HTTPException": web.HTTPNotFound(),
+    str: 'lock "a"', int: 409, int | None: 9, dict[str, Any]: {"code": "c"}, Any: 0,
+    web.HTTPException: web.HTTPNotFound(),
 }  # fmt: skip
 """A sample argument for each type annotation in the errors' constructors."""
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, get_args
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
+from dss.base.levels import FEATURE_LEVEL, SERVED_LEVEL_MIN
 from dss.base.limits import PARTITIONS_MAX
 from dss.server.common.internal_limits import (
     CACHE_LEASE_MS_DEFAULT,
@@ -27,7 +27,7 @@ TEST_MODES: Final = ("split-vote", "split-vote-no-backoff")
 
 With `split-vote-no-backoff`, the node also ignores requests to stop campaigning.
 """
-_LEVEL: Final = f"newest, or a level from {BASE_LEVEL} to {FEATURE_LEVEL}"
+_LEVEL: Final = f"newest, or a level from {SERVED_LEVEL_MIN} to {FEATURE_LEVEL}"
 QUEUE_MIB: Final = 512
 """The default QUEUE_MEMORY_MIB under `dss up` and Compose."""
 REDIS_MIB: Final = 256
@@ -115,9 +115,15 @@ def _feature_level(text: str) -> int:
     if text == "newest":
         return FEATURE_LEVEL
     try:
-        return _integer(BASE_LEVEL, FEATURE_LEVEL)(text)
+        level = _integer(1, FEATURE_LEVEL)(text)
     except BadValue:
         raise BadValue(f"expected {_LEVEL}, found {show(text)}") from None
+    if level < SERVED_LEVEL_MIN:
+        raise BadValue(
+            f"this release does not serve at feature level {level}. Unset the variable, or set it "
+            f"to {SERVED_LEVEL_MIN}. To keep the data at level {level}, run the previous release"
+        )
+    return level
 
 
 def _flag(text: str) -> bool:
@@ -354,7 +360,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
     ),
     Variable(
         name="FEATURE_LEVEL_MAX", field="feature_level_max", scope="cluster",
-        default="newest", parse=_feature_level, expected=_LEVEL, example="1",
+        default="newest", parse=_feature_level, expected=_LEVEL, example="7",
         description="Caps the feature level of this node's Raft groups, so that you can roll back "
         "to the previous release (docs/operations/upgrading.md). Remove it to finalize the "
         "upgrade.",

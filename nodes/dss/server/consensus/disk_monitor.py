@@ -13,7 +13,6 @@ from statistics import median_high
 from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import Unavailable
-from dss.base.levels import FULL_DISK_LEVEL
 from dss.base.tasks import essential
 from dss.server.common import internal_limits, node_problems
 from dss.server.common.periodic import aligned_delay_s
@@ -200,10 +199,8 @@ class DiskMonitor(Monitor):
             self.bypass(self._stale, full | stuck)
 
     def _is_dispensable(self, gid: int) -> bool:
-        engine, peers = self._host.engine, self.peers_by_group.get(gid)
-        # An older leader would not send the snapshot that lets a suspended replica free its space.
-        may_suspend = engine.space.is_exhausted or engine.groups[gid].level >= FULL_DISK_LEVEL
-        return may_suspend and peers is not None and has_quorum(peers, self.peers_with_space)
+        peers = self.peers_by_group.get(gid)
+        return peers is not None and has_quorum(peers, self.peers_with_space)
 
     def _is_catching_up(self, gid: int) -> bool:
         group = self._host.engine.groups[gid]

@@ -44,7 +44,7 @@ PROBATION_FACTOR: Final = 4
 
 
 class Situation(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows about itself and its responsive peers. Older releases send no vitals."""
+    """What a node knows about itself and its responsive peers."""
 
     node_id: str
     groups: Collection[Peers]

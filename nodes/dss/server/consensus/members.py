@@ -22,7 +22,7 @@ from dss.base.errors import (
     NotFound,
     Unavailable,
 )
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.base.tasks import TaskSet
 from dss.server.config.nodes import NodeConfig
 from dss.server.consensus.bootstrap import GROUPS, JOIN
@@ -294,7 +294,7 @@ class RaftMembers:
             await asyncio.sleep(RETRY_INTERVAL_S / 10)
 
     async def _change(
-        self, group: int, member: Member, *, remove: bool, feature_level: int = BASE_LEVEL
+        self, group: int, member: Member, *, remove: bool, feature_level: int = SERVED_LEVEL_MIN
     ) -> None:
         code = await self._host.change_member(
             group, member, remove=remove, feature_level=feature_level

@@ -20,7 +20,6 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem, DssError
-from dss.base.levels import RESTORED_LEVEL
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.server.config.nodes import NodeConfig
 from dss.server.consensus.host import Host
@@ -42,10 +41,10 @@ FIRST_TERM: Final = 1
 def check_restorable(manifest: Manifest, config: NodeConfig) -> None:
     """Raise ConfigProblem if a node with this configuration cannot restore this backup."""
     label = f"backup {manifest.name}"
-    level = max(manifest.feature_level, RESTORED_LEVEL)
+    level = manifest.feature_level
     if level > config.feature_level_max:
         raise ConfigProblem(
-            f"{label} is restored at feature level {level}, this node supports up to "
+            f"{label} is at feature level {level}, this node supports up to "
             f"{config.feature_level_max}: unset FEATURE_LEVEL_MAX, and use DSS {manifest.release} "
             "or newer"
         )

@@ -16,7 +16,6 @@ from functools import partial
 from statistics import median_low
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dss.base.levels import TIMERS_LEVEL
 from dss.base.tasks import supervised
 from dss.server.common.internal_limits import CLOCK_SKEW_MS_MAX
 from dss.server.common.periodic import aligned_delay_s
@@ -108,7 +107,7 @@ class WallClock(Monitor):
     def _request(self, node_id: str) -> None:
         links = self._host.links
         peer = links.peer(node_id)
-        if peer is not None and peer.role == "queue" and peer.feature_level >= TIMERS_LEVEL:
+        if peer is not None and peer.role == "queue":
             record = partial(self._record, node_id, self._host.now_ms())
             links.call(node_id, READ_CLOCK, b"", CALL_TIMEOUT_MS).add_done_callback(record)
 

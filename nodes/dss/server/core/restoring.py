@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, GroupId, group_partition
-from dss.base.levels import RESTORED_LEVEL
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import SnapshotData
 from dss.server.core.metadata.commands import Origin
@@ -60,8 +60,8 @@ def initial_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[lis
     entry in that state.
     """
     with freed(machine):
-        if machine.level < RESTORED_LEVEL:
-            machine.set_level(0, log_ms, RESTORED_LEVEL)
+        if machine.level < SERVED_LEVEL_MIN:
+            machine.set_level(0, log_ms, SERVED_LEVEL_MIN)
         if isinstance(machine, MetaMachine):
             machine.reset_for_restore(origin)
             machine.check_invariants()

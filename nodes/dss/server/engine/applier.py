@@ -147,6 +147,7 @@ class Applier:
             # No local request waits for this entry: this node is a follower, or another leader's
             # entry replaced the local proposal at this index.
             commands = machine.codec.decode(entry.payload)
+            group.has_old_data |= machine.level < self._engine.level_min
             self.commands_applied += len(commands)
             # A state machine's optional `replay` is an `apply` that builds no results.
             getattr(machine, "replay", machine.apply)(entry.index, entry.log_ms, commands)

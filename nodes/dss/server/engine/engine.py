@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base import limits
-from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL, UNIQUE_IDS_LEVEL
+from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL, SERVED_LEVEL_MIN
 from dss.server.common import internal_limits
 from dss.server.core.machine import Machine, join_items
 from dss.server.core.raft import effects as fx
@@ -79,6 +79,8 @@ class Engine:
         rng: returns a seeded random source for a group id.
         feature_level: the highest state machine version that this node supports. It may be
             configured lower than the release allows.
+        level_min: the lowest feature level at which a group serves and takes snapshots. The
+            simulator lowers it to write the data of an earlier release.
         log_budget_bytes: the memory limit for the logs of all groups. If it is None, only each
             group's own limits apply.
 
@@ -113,10 +115,12 @@ class Engine:
         snapshot_every_entries: int = internal_limits.SNAPSHOT_EVERY_ENTRIES,
         snapshot_every_bytes: int = internal_limits.SNAPSHOT_EVERY_BYTES,
         feature_level: int = FEATURE_LEVEL,
+        level_min: int = SERVED_LEVEL_MIN,
         log_budget_bytes: int | None = None,
     ) -> None:
         levels.check_recovered(recovered, feature_level)
         self.feature_level = feature_level
+        self.level_min = level_min
         self.node_id = node_id
         self.incarnation = incarnation
         self.wal = wal
@@ -265,10 +269,12 @@ class Engine:
             settings=self.settings,
             rng=self._rng(state.group),
             now_ms=self.hooks.now_ms(),
+            level_min=self.level_min,
         )
         group = Group(state.group, raft, machine, state.configuration)
         group.applied_index = group.snapshot_index = state.snapshot_index
         group.applied_log_ms = state.snapshot_log_ms
+        group.has_old_data = snapshot is not None and machine.level < self.level_min
         self.groups[state.group] = group
         self.payloads.attach(group)
         self.ticker.changed_groups[group] = None
@@ -413,7 +419,7 @@ class Engine:
         *,
         remove: bool,
         done: ChangeDone,
-        feature_level: int = BASE_LEVEL,
+        feature_level: int = SERVED_LEVEL_MIN,
     ) -> None:
         """Add `member` as a learner, or remove it, and call `done` with the outcome.
 
@@ -608,7 +614,7 @@ class Engine:
 
     def _propose_clock_first(self, group: Group, now_ms: int) -> None:
         own_ms = 0
-        if group.clock_term != group.raft.term and group.level >= UNIQUE_IDS_LEVEL:
+        if group.clock_term != group.raft.term:
             group.clock_term = group.raft.term
             own_ms = self.hooks.unix_ms()
         # The wall clock must be correct before any other command is applied. Otherwise the first

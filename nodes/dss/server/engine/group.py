@@ -151,6 +151,7 @@ class Group:
         "entries_since_snapshot",
         "first_leader_commit",
         "gid",
+        "has_old_data",
         "inbox",
         "incoming",
         "install",
@@ -215,6 +216,10 @@ class Group:
         self.snapshot_busy = False
         self.encoding_snapshot = False  # Applying is paused while this is True.
         self.snapshot_index = 0
+        self.has_old_data = False
+        """True if a restart would load a snapshot, or replay a command, of a level that is too low
+        to serve. The group takes a snapshot as soon as its level has risen.
+        """
         self.receiver: SnapshotReceiver | None = None
         self.install: SnapshotChunk | None = None
         self.incoming: IncomingSnapshot | None = None  # A received snapshot being prepared.

@@ -4,14 +4,15 @@ A feature level is a version of the state machines' behaviour. A leader raises i
 level once every member is connected and supports a higher one. A single log entry raises it to the
 highest level that all members support. A quorum is not enough, and there is no timeout. One member
 that is offline, or configured with a lower maximum level, blocks the upgrade
-(docs/internals/decisions.md#feature-levels).
+(docs/internals/decisions.md#feature-levels). The exception is SERVED_LEVEL_MIN, which every peer
+supports: a new leader raises a lower level at once (core/raft/leadership.py).
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from dss.base.errors import ConfigProblem
-from dss.base.levels import FEATURE_LEVEL, LEVELS
+from dss.base.levels import FEATURE_LEVEL, LEVELS, SERVED_LEVEL_MIN
 from dss.server.core.raft.membership import level_in
 from dss.server.core.raft.messages import CONFIGURATION, LEVEL, Entry, Member
 from dss.server.engine.group import NULL_SINK, Group, refuse
@@ -43,6 +44,11 @@ def rollback_warning(recovered: Mapping[int, GroupState], supported: int) -> str
     level = max(levels, default=supported)
     if level >= supported:
         return ""
+    if level < SERVED_LEVEL_MIN:
+        return (
+            f"this node's data is at feature level {level}, and rises to {SERVED_LEVEL_MIN} or "
+            "above once a quorum is running. The release that wrote it can then no longer open it"
+        )
     return (
         f"this node's data is at feature level {level}, and rises to {supported} once all members "
         "support that. You can then no longer roll back. To keep a rollback possible, set "
@@ -80,22 +86,14 @@ def refuse_too_new(
     A member that runs an older release could not apply such commands. Return the request ids,
     encoded items and commands that remain.
     """
-    codec, level = group.machine.codec, group.level
+    # A follower may not have received the entry that raised the group to the lowest level yet.
+    codec, level = group.machine.codec, max(group.level, SERVED_LEVEL_MIN)
     needs = [codec.level_of(command) for command in commands]
     if max(needs, default=level) <= level:
         return rids, items, commands
     assert sink is not NULL_SINK, f"group {group.gid} at {level} proposes {commands}"
     refusals = [(409, refusal(group.gid, level, need)) if need > level else None for need in needs]
     return refuse(group, rids, commands, refusals, sink)
-
-
-def is_too_new(status: int, body: Any) -> bool:
-    """Return True if a response means that the command was refused for needing a newer feature.
-
-    Either the Raft group's feature level is too low, or a node of an older release does not know
-    the operation.
-    """
-    return status == 422 or (status == 409 and body.get("code") == "feature_level")
 
 
 def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
@@ -130,3 +128,12 @@ def target_level(group: Group, own: int, supports: Callable[[Member], int]) -> i
         if member.node_id != raft.node_id:
             level = min(level, supports(member))
     return level if level > configuration.feature_level else 0
+
+
+def is_too_new(status: int, body: Any) -> bool:
+    """Return True if a response means that the command was refused for needing a newer feature.
+
+    Either the Raft group's feature level is too low, or a node of an older release does not know
+    the operation.
+    """
+    return status == 422 or (status == 409 and body.get("code") == "feature_level")

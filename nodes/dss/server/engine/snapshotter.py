@@ -108,6 +108,9 @@ class Snapshotter:
     def take_if_due(self, group: Group) -> None:
         if group.snapshot_busy or group.applied_index == group.snapshot_index:
             return
+        if group.has_old_data:
+            self._replace_old_data(group)
+            return
         align = self._engine.settings.apply_align_entries
         # A few large entries must not wait for an aligned index.
         bytes_max = self._every_bytes + self._every_bytes // 4
@@ -123,6 +126,11 @@ class Snapshotter:
         ):
             self.take(group)
 
+    def _replace_old_data(self, group: Group) -> None:
+        """Take the snapshot after which a restart needs no rules of an earlier release."""
+        if group.has_old_data and self.can_take(group):
+            self.take(group)
+
     def can_take(self, group: Group) -> bool:
         """Return True if the Raft group may start a snapshot now.
 
@@ -131,6 +139,7 @@ class Snapshotter:
         """
         return (
             not group.snapshot_busy
+            and group.machine.level >= self._engine.level_min
             and self._engine.space.may_write(group)
             and group.applied_index > group.snapshot_index
             and group.applied_index >= self._retry_at.get(group.gid, 0)
@@ -155,8 +164,9 @@ class Snapshotter:
 
         Return True if a snapshot was started and was cheap, meaning smaller than SMALL_BYTES.
 
-        The call does nothing in three cases, and a later call retries:
+        The call does nothing in four cases, and a later call retries:
 
+        * The group still replays a log of an earlier release, whose format it cannot write.
         * This node has just joined and does not yet know the group's members, which a snapshot must
           record (consensus/bootstrap.py).
         * The group's state is large, and another large state is already being copied in memory.
@@ -171,6 +181,8 @@ class Snapshotter:
         return self._take(group)
 
     def _may_start(self, group: Group) -> bool:
+        if group.machine.level < self._engine.level_min:
+            return False
         must_wait = self._slot.busy and self._large(group.machine) is not None
         may_write = self._engine.space.may_write(group)
         return bool(group.configuration.voters) and may_write and not must_wait
@@ -314,6 +326,7 @@ class Snapshotter:
             if index <= group.snapshot_index:
                 return  # A newer snapshot from the leader was installed in the meantime.
             group.snapshot_index = index
+            group.has_old_data = False
             self._engine.payloads.snapshot_saved(group, live)
             self.taken += 1
             self._engine.wal.snapshot(group.gid, index, term, log_ms, configuration)
@@ -357,6 +370,7 @@ class Snapshotter:
             self.take_pinned()
         for gid, group in self._engine.groups.items():
             self._installer.discard_if_abandoned(group)
+            self._replace_old_data(group)  # An idle group has no other occasion to retry.
             # Prune only up to a snapshot whose WAL record is durable, because recovery may still
             # need the older file.
             keep_index = wal.durable_snapshot(gid)
@@ -458,6 +472,7 @@ class Snapshotter:
         self._installer.swap_in(group)
         level = chunk.configuration.feature_level
         assert group.machine.level == level, (group.gid, group.machine.level, level)
+        group.has_old_data = level < self._engine.level_min
         group.applied_index = group.snapshot_index = chunk.index
         self._engine.payloads.snapshot_saved(group, self._engine.payloads.live_now(group))
         group.applied_log_ms = chunk.log_ms

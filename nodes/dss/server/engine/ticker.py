@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dss.base.levels import TIMERS_LEVEL
 from dss.server.common.periodic import next_multiple
 from dss.server.core.machine import due_bound_of
 from dss.server.core.raft import effects as fx
@@ -148,8 +147,14 @@ class Ticker:
             and engine.applier.leaderless_deadline_ms(group) <= now_ms
         ):
             engine.applier.on_leaderless_timeout(group, now_ms)
-        if raft.role == "leader" and not (group.due_in_flight or engine.space.is_exhausted):
+        if raft.role == "leader" and self._may_propose(group):
             self._propose_due(group, now_ms, checkpoint_due)
+
+    def _may_propose(self, group: Group) -> bool:
+        """Return True if the leader of `group` may propose a command for a timer now."""
+        engine = self._engine
+        is_replaying_old_log = group.machine.level < engine.level_min
+        return not (group.due_in_flight or engine.space.is_exhausted or is_replaying_old_log)
 
     def _propose_due(self, group: Group, now_ms: int, checkpoint_due: bool) -> None:
         due_ms = due_bound_of(group.machine)
@@ -171,7 +176,7 @@ class Ticker:
 
     def clock_update(self, group: Group, now_ms: int, own_ms: int = 0) -> Any | None:
         """Return the command that corrects the group's wall clock at `now_ms`, if it needs one."""
-        if group.wall_clock is None or group.level < TIMERS_LEVEL:
+        if group.wall_clock is None:
             return None
         offset_ms = self._engine.hooks.wall_offset_ms()
         wall_ms = None if offset_ms is None else now_ms + offset_ms
@@ -234,7 +239,7 @@ class Ticker:
 
     def _machine_due_ms(self, group: Group, visit: _Visit) -> int:
         """Return the monotonic time of a leader's next timer, unless `visit` includes it."""
-        if group.due_in_flight or self._engine.space.is_exhausted:
+        if not self._may_propose(group):
             return self._next_poll_ms()
         # Only an applied entry can bring a timer forward.
         if visit.applied_index < 0:

@@ -11,9 +11,8 @@ behaviour) that it supports.
 Each proof is an HMAC-SHA256 over a label and the transcript so far. The transcript includes a fresh
 nonce from each side, so a recorded handshake cannot be replayed. Only TLS protects later frames.
 
-Both sides announce their role and the feature level they support (base/levels.py). A dialer from a
-release without feature levels announces none. The acceptor then omits the role and the feature
-level from its Welcome, because such a dialer could not verify the proof if they were included.
+Both sides announce their role and their feature level (base/levels.py), and refuse a peer whose
+level is below SERVED_LEVEL_MIN.
 
 This module does no I/O: it consumes and produces bytes.
 """
@@ -22,11 +21,11 @@ import hashlib
 import hmac
 import secrets
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, SERVED_LEVEL_MIN
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.transport.ports import NO_LINEAGE, CacheList, Lineage
 
@@ -46,8 +45,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     nonce: bytes
     secret_id: bytes = b""
     """A fingerprint of the dialer's cluster secret. Two secrets are valid during a rotation."""
-    feature_level: int = 0
-    """The highest feature level that the dialer supports; 0 if its release predates levels."""
+    feature_level: int = BASE_LEVEL
+    """The highest feature level that the dialer supports."""
     role: str = ""
     """The dialer's node role: "lock", "queue" or "cache".
 
@@ -70,7 +69,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     role: str = ""
     cache_list: CacheList = CacheList()
     renews: bool = False
-    """True if the acceptor agrees to the Hello's `renews`. Older releases never do."""
+    """True if the acceptor agrees to the Hello's `renews`."""
     lineage: Lineage = NO_LINEAGE
 
 
@@ -106,7 +105,7 @@ class Identity(msgspec.Struct, frozen=True):
     previous_secret: bytes | None = None
     """The previous secret, which stays valid because a rotation reaches nodes at different times.
     """
-    feature_level: int = BASE_LEVEL
+    feature_level: int = SERVED_LEVEL_MIN
     """The highest feature level that this process supports."""
     role: str = ""
     cache_list: CacheList = CacheList()
@@ -140,6 +139,15 @@ def decode(data: bytes) -> HandshakeMessage:
     except DECODE_ERRORS as error:
         raise HandshakeRefused(f"not a DSS peer: {error}") from error
     return message
+
+
+def _check_level(message: Hello | Welcome) -> None:
+    """Refuse a peer that cannot follow a Raft group to the lowest level at which it serves."""
+    if message.feature_level < SERVED_LEVEL_MIN:
+        raise HandshakeRefused(
+            f"{message.node_id[:64]!r} supports only feature level {message.feature_level}, and "
+            f"its peers need {SERVED_LEVEL_MIN}. Upgrade it, or unset its FEATURE_LEVEL_MAX"
+        )
 
 
 def _secret_id(secret: bytes) -> bytes:
@@ -214,6 +222,7 @@ class Dialer:
         for secret in self._me.secrets:
             expected = _prove(secret, b"accept", self._hello, unsigned)
             if hmac.compare_digest(expected, message.proof):
+                _check_level(message)
                 self.secret, self.link_id = secret, _link_id(self._hello, data)
                 return message, _encode(Proof(_prove(secret, b"dial", self._hello, data)))
         raise HandshakeRefused(f"{self._to} does not know this cluster's CLUSTER_SECRET")
@@ -252,6 +261,7 @@ class Acceptor:
         message = decode(data)
         if not isinstance(message, Hello) or message.magic != MAGIC:
             raise HandshakeRefused("expected a hello")
+        _check_level(message)
         renews = self._admit(message)
         if message.cluster_id != me.cluster_id:
             raise HandshakeRefused(f"this is cluster {me.cluster_id!r}")
@@ -262,19 +272,21 @@ class Acceptor:
             raise HandshakeRefused(f"{message.node_id[:64]!r} is in no peer list of {me.node_id}")
         if len(message.nonce) != NONCE_BYTES:
             raise HandshakeRefused("bad nonce")
-        fields: list[Any] = [
-            Welcome.__struct_config__.tag,
-            MAGIC,
-            me.node_id,
-            me.incarnation,
-            me.boot_id,
-            secrets.token_bytes(NONCE_BYTES),
-            b"",
-        ]
-        if message.feature_level:
-            fields += [me.feature_level, me.role, me.cache_list, renews]
-            fields.append(self._introduce(message.node_id))
-        welcome = _encode(fields)
+        welcome = _encode(
+            Welcome(
+                MAGIC,
+                me.node_id,
+                me.incarnation,
+                me.boot_id,
+                secrets.token_bytes(NONCE_BYTES),
+                b"",
+                me.feature_level,
+                me.role,
+                me.cache_list,
+                renews,
+                self._introduce(message.node_id),
+            )
+        )
         self.secret = next(
             (known for known in me.secrets if _secret_id(known) == message.secret_id), me.secret
         )

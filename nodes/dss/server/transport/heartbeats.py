@@ -2,7 +2,7 @@
 
 The kernel keeps the connections of a frozen process alive, so every call to it would wait for its
 timeout. A node therefore closes the link to a silent peer, which from then on looks like a crashed
-one to all services. Older releases send no heartbeats, and their links are left open.
+one to all services.
 
 Packets cost an idle cluster more than their contents. Within a role, a heartbeat therefore shares
 the packet of another message. Other roles get every second one, unless the problems have changed.
@@ -17,7 +17,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import astuple
 
-from dss.base.levels import LINK_WINDOWS_LEVEL, TIMERS_LEVEL
 from dss.base.tasks import PeriodicTimer
 from dss.server.common.internal_limits import CLOCK_SKEW_MS_MAX
 from dss.server.common.periodic import aligned_delay_s
@@ -27,8 +26,7 @@ from dss.server.transport.wire import Cast
 
 NODE_HEARTBEAT_MS: Final = 500
 """How often a node sends its health to the peers of its role. Others get it half as often."""
-HEALTH: Final = "node.health"
-COMPACT_HEALTH: Final = "hb"
+HEALTH: Final = "hb"
 OTHER_ROLES_S: Final = (0.75, 1.1)
 """The least time between routine heartbeats to another role, for the lower and the higher node id.
 The latter normally responds to the former instead, which saves a TCP acknowledgement.
@@ -85,16 +83,11 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _CompactVitals = tuple[bool, bool, int, dict[str, int | None], dict[str, int]]
 _Compact = tuple[int, list[str], tuple[int, int] | None, _CompactVitals | None]
 """A `Health` without its field names."""
-_decoder: Final[msgspec.msgpack.Decoder[Health | _Compact]] = msgspec.msgpack.Decoder(
-    Health | _Compact
-)
+_decoder: Final[msgspec.msgpack.Decoder[_Compact]] = msgspec.msgpack.Decoder(_Compact)
 
 
 def _decode(body: bytes) -> Health:
-    health = _decoder.decode(body)
-    if isinstance(health, Health):
-        return health
-    unix_ms, problems, disk, vitals = health
+    unix_ms, problems, disk, vitals = _decoder.decode(body)
     return Health(unix_ms, problems, disk and DiskSample(*disk), vitals and Vitals(*vitals))
 
 
@@ -135,7 +128,6 @@ class Heartbeats:
         self._due_s = math.inf
         self._timer = PeriodicTimer(self._on_timer, self._next_heartbeat_s)
         links.on_cast(HEALTH, self._on_heartbeat)
-        links.on_cast(COMPACT_HEALTH, self._on_heartbeat)
         links.on_link(self._on_link)
 
     async def start(self) -> None:
@@ -196,21 +188,19 @@ class Heartbeats:
         disk, vitals = self._disk(), self.own_vitals()
         for node_id in node_ids:
             peer = links.peer(node_id)
-            if peer is None or peer.feature_level < TIMERS_LEVEL:
+            if peer is None:
                 continue
-            if peer.feature_level < LINK_WINDOWS_LEVEL:
-                links.cast(node_id, HEALTH, _encode(Health(unix_ms, problems, disk, vitals)))
-            elif peer.role == links.identity.role:
+            if peer.role == links.identity.role:
                 body = _encode(
                     (unix_ms, problems, disk and astuple(disk), vitals and astuple(vitals))
                 )
-                (links.piggyback if is_routine else links.send)(node_id, Cast(COMPACT_HEALTH, body))
+                (links.piggyback if is_routine else links.send)(node_id, Cast(HEALTH, body))
             elif not is_routine or self._is_due(node_id):
                 self._send_to_other_role(node_id, problems)
 
     def _send_to_other_role(self, node_id: str, problems: list[str]) -> None:
         self._sent_s[node_id] = self._links.loop.time()
-        self._links.cast(node_id, COMPACT_HEALTH, _encode((self._unix_ms(), problems, None, None)))
+        self._links.cast(node_id, HEALTH, _encode((self._unix_ms(), problems, None, None)))
 
     def _is_due(self, node_id: str) -> bool:
         interval_s = OTHER_ROLES_S[self._links.identity.node_id > node_id]
@@ -238,9 +228,6 @@ class Heartbeats:
             # A frozen one with another peer list would keep this node from starting, however.
             own, peer = self._links.identity, link.peer
             if peer.role == own.role == "cache" and peer.cache_list.nodes == own.cache_list.nodes:
-                continue
-            has_heartbeats = min(own.feature_level, peer.feature_level) >= TIMERS_LEVEL
-            if not has_heartbeats and node_id not in self._senders:
                 continue
             traffic = link.multiplexer.received_bytes
             previous, checks = self._silence.get(node_id, (None, 0))

@@ -15,7 +15,6 @@ from typing import cast as typed
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL, LINK_WINDOWS_LEVEL
 from dss.base.trust import describe_tls_error
 from dss.server.common import internal_limits
 from dss.server.core.machine import DECODE_ERRORS
@@ -324,14 +323,9 @@ class Link(asyncio.Protocol):
         if not self.established.done():
             self.established.set_result(None)
         if old is None:
-            self._open(peer)
+            self.links.link_made(self)
         else:
             self._take_over(old)
-
-    def _open(self, peer: Peer) -> None:
-        level = min(peer.feature_level, self.links.identity.feature_level)
-        self.multiplexer.has_windows = level >= LINK_WINDOWS_LEVEL
-        self.links.link_made(self)
 
     def _take_over(self, old: Link) -> None:
         """Replace `old` without the services noticing.
@@ -382,12 +376,11 @@ class Link(asyncio.Protocol):
 
 
 def _peer(message: Hello | Welcome) -> Peer:
-    level = max(message.feature_level, BASE_LEVEL)
     return Peer(
         message.node_id,
         message.incarnation,
         message.boot_id,
-        level,
+        message.feature_level,
         message.role,
         message.cache_list,
         message.lineage,

@@ -67,7 +67,6 @@ class Multiplexer:
         election_ms: the shortest election timeout. A longer one allows for longer round trips.
 
     Attributes:
-        has_windows: False if the link must use the single, unlimited stream of older releases.
         queued_bytes: the size of the messages that wait for the window.
         received_bytes: the bytes that have arrived, including those of an incomplete frame.
     """
@@ -80,7 +79,6 @@ class Multiplexer:
         self._now_s = now_s
         period_s = election_ms / 1_000 / PERIODS_PER_ELECTION
         self._period_s = min(max(PERIOD_S_MIN, period_s), PERIOD_S_MAX)
-        self.has_windows = True
         self._sent_bytes = self._incomplete_bytes = 0
         self._credit = self._granted = Credit(0, PEER_WINDOW_BYTES_MIN)
         self._measured_s = 0.0
@@ -112,7 +110,7 @@ class Multiplexer:
         if not self._outgoing:
             data = encode_frames(messages)
             credit, sent_bytes = self._credit, self._sent_bytes + len(data)
-            if sent_bytes <= credit.received + credit.window or not self.has_windows:
+            if sent_bytes <= credit.received + credit.window:
                 self._sent_bytes = sent_bytes
                 self.write(data)
                 return
@@ -133,7 +131,7 @@ class Multiplexer:
     def expects_credit(self) -> bool:
         """True if the peer has yet to confirm a significant part of the sent bytes."""
         unconfirmed = self._sent_bytes - self._credit.received
-        return self.has_windows and CREDITS_PER_WINDOW * unconfirmed >= self._credit.window
+        return CREDITS_PER_WINDOW * unconfirmed >= self._credit.window
 
     def _admits(self, append: raft.AppendRequest) -> bool:
         """Return False to drop entries, which Raft sends again once the follower reports the gap.
@@ -186,13 +184,12 @@ class Multiplexer:
             self._frame_began_s = min(self._frame_began_s, now_s)
             if now_s - self._frame_began_s >= SLOW_FRAME_S:
                 self._slow_frame_s = now_s
-        if self.has_windows:
-            self._reads.append((now_s, before))
-            granted = self._granted
-            if CREDITS_PER_WINDOW * (self.received_bytes - granted.received) >= granted.window or (
-                now_s - self._measured_s > WINDOW_TTL_S and granted.window > PEER_WINDOW_BYTES_MIN
-            ):
-                self._grant(now_s)
+        self._reads.append((now_s, before))
+        granted = self._granted
+        if CREDITS_PER_WINDOW * (self.received_bytes - granted.received) >= granted.window or (
+            now_s - self._measured_s > WINDOW_TTL_S and granted.window > PEER_WINDOW_BYTES_MIN
+        ):
+            self._grant(now_s)
 
     def _grant(self, now_s: float) -> None:
         while self._reads[0][0] <= now_s - self._period_s:

@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.config.nodes import NodeSpec
 from dss.server.transport.wire import Message
 
@@ -45,14 +45,10 @@ class Peer(msgspec.Struct, frozen=True):
     node_id: str
     incarnation: str
     boot_id: str
-    feature_level: int = BASE_LEVEL
+    feature_level: int = SERVED_LEVEL_MIN
     """The highest feature level that the peer supports."""
     role: str = ""
-    """The peer's node role: "lock", "queue" or "cache".
-
-    It is empty if the peer runs a release from before feature level 3, which does not announce a
-    role. Such a peer's role is known only from the configured peer lists.
-    """
+    """The peer's node role: "lock", "queue" or "cache"."""
     cache_list: CacheList = CacheList()
     lineage: Lineage = NO_LINEAGE
 

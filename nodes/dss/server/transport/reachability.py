@@ -15,9 +15,7 @@ from dss.server.transport.rpc import Method
 ECHO: Final = "link.echo"
 """The method name of the echo call. An "unknown method" error counts as a reply too."""
 REACH: Final = Method[list[str], list[str]]("link.reach")
-"""The indirect probe. The callee probes the given node ids and returns the
-reachable ones. Older releases reject it.
-"""
+"""The indirect probe. The callee probes the given node ids and returns the reachable ones."""
 
 
 async def probe_reachable(

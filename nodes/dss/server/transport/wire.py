@@ -2,7 +2,7 @@
 
 Raft messages have tags 1-9 (core/raft/messages.py). Every other message is a Call, its Return, or a
 one-way Cast. The service that registers a method defines the format of its bodies. New fields must
-go last, for compatibility with older releases.
+go last, for compatibility with the previous release.
 
 A frame can instead hold one msgpack map, a Credit or a Fragment, for multiplexer.py.
 """

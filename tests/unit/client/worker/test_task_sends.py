@@ -175,7 +175,7 @@ def test_unresolvable_annotation__send_says_what_to_do() -> None:
     class Local: ...
 
     @Worker().task("work")
-    def work(value: Local) -> None: ...
+    def work(value: "Local") -> None: ...  # noqa: UP037 - a string cannot see local names
 
     with pytest.raises(Invalid, match=r"Local.*top level of the module"):
         work.body((Local(),), {})

@@ -187,7 +187,7 @@ def test_message_that_cannot_be_run__dead_lettered_with_the_reason() -> None:
         @worker.task("resize")
         async def resize(path: str) -> None: ...
 
-        with pytest.raises(Invalid, match=r"task resize\(path: 'str'\).*missing.*'path'"):
+        with pytest.raises(Invalid, match=r"task resize\(path: str\).*missing.*'path'"):
             await resize.send()
         await queue.create()
         await queue.send_many([

@@ -58,7 +58,7 @@ def test_first_states__no_nodes_sessions_or_leases_and_numbers_above_the_floor(l
         machine_from(group, b"".join(initial_state(old, LOG_MS, Origin("b", FLOOR))[0]))
         for group, old in States(level).machines.items()
     )
-    assert (meta.level, locks.level, queue.level) == (3, 3, 3)
+    assert (meta.level, locks.level, queue.level) == (7, 7, 7)
     assert (meta.members, meta.table, list(meta.queues)) == ({}, (), ["q"])
 
     assert [(hold.session_name, hold.token) for hold in locks.ended_holds.rows()] == [("a", 1)]
@@ -87,7 +87,7 @@ def test_clock_behind_the_backup_or_far_ahead__no_bootstrap(source):
 @pytest.mark.parametrize(
     ("name", "value", "words"),
     [
-        ("FEATURE_LEVEL_MAX", "2", "unset FEATURE_LEVEL_MAX"),
+        ("FEATURE_LEVEL_MAX", "6", "Unset the variable"),
         ("QUEUE_NODES", "[]", "QUEUE_NODES is empty"),
     ],
 )
@@ -144,7 +144,7 @@ def payload_files(source):
 def test_first_state_at_level_4__still_needs_the_same_spilled_payloads():
     pieces, level = initial_state(SpilledStates().partition, LOG_MS, Origin("b", FLOOR))
     queue = machine_from(16, b"".join(pieces))
-    assert (level, queue.live_payloads().sequences(0, FLOOR)) == (4, [1, 2, 3, 4, 5, 6])
+    assert (level, queue.live_payloads().sequences(0, FLOOR)) == (7, [1, 2, 3, 4, 5, 6])
     _, (_, got) = queue.apply(2, LOG_MS, [Send("q", 3, (Message(b"new"),)), Receive("q", 9)])
     assert [each.sequence for each in got if each.on_disk] == [1, 2, 4, 5, 6]
     assert [each.body for each in got if not each.on_disk] == [b"buffered", b"new"]

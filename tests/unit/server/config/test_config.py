@@ -269,8 +269,11 @@ BAD_VALUES = [
     ({"ALLOWED_HOSTS": "a.example, http://b.example"}, "ALLOWED_HOSTS: expected host names without "
      'a port, separated by commas, or *, found "http://b.example". '
      "Example: ALLOWED_HOSTS=dss.example.com"),
-    ({"FEATURE_LEVEL_MAX": "0"}, "FEATURE_LEVEL_MAX: expected newest, or a level from 1 to "
-     f'{FEATURE_LEVEL}, found "0". Example: FEATURE_LEVEL_MAX=1'),
+    ({"FEATURE_LEVEL_MAX": "0"}, "FEATURE_LEVEL_MAX: expected newest, or a level from 7 to "
+     f'{FEATURE_LEVEL}, found "0". Example: FEATURE_LEVEL_MAX=7'),
+    ({"FEATURE_LEVEL_MAX": "6"}, "FEATURE_LEVEL_MAX: this release does not serve at feature level "
+     "6. Unset the variable, or set it to 7. To keep the data at level 6, run the previous "
+     "release. Example: FEATURE_LEVEL_MAX=7"),
     ({"ALLOW_TEST_MODE": "yes"}, 'ALLOW_TEST_MODE: expected 0 or 1, found "yes". '
      "Example: ALLOW_TEST_MODE=1"),
     ({"TEST_MODE": "on", "ALLOW_TEST_MODE": "1"}, "TEST_MODE: expected one of split-vote, "

@@ -17,7 +17,7 @@ from dss.server.consensus.level_upgrader import LevelUpgrader
 from dss.server.core.locks.commands import KEYED_CODEC, LOG_CODEC, Keyed, Release, SessionCreate
 from dss.server.core.machine import CommandCodec, join_items
 from dss.server.core.raft import messages as msg
-from dss.server.core.raft.membership import encode_level
+from dss.server.core.raft.membership import encode_level, level_in
 from dss.server.core.raft.messages import Configuration, Entry, Member
 from dss.server.engine import levels
 from dss.server.engine.levels import check_recovered
@@ -37,16 +37,16 @@ def _poll_often(monkeypatch):
 
 
 class Fresh(msgspec.Struct, frozen=True):
-    """A command that needs feature level 2."""
+    """A command that needs feature level 8."""
 
-    since_level: ClassVar[int] = 2
+    since_level: ClassVar[int] = 8
     ident: int
 
 
 class Grown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A command with a field that was added at feature level 3."""
+    """A command with a field that was added at feature level 9."""
 
-    field_levels: ClassVar[dict[str, int]] = {"fair": 3}
+    field_levels: ClassVar[dict[str, int]] = {"fair": 9}
     ident: int
     fair: bool = False
 
@@ -62,7 +62,7 @@ class FreshTally(Tally):
 
 @asynccontextmanager
 async def members(**of):
-    """Start one group. Each keyword gives a node's supported level, as in n1=2, n2=2, n3=1."""
+    """Start one group. Each keyword gives a node's supported level, as in n1=8, n2=8, n3=1."""
     nodes = specs(*of)
     configuration = Configuration(tuple(Member(n.id, f"inc-{n.id}") for n in nodes))
     processes = {name: Process(name, nodes, level=level) for name, level in of.items()}
@@ -104,40 +104,62 @@ async def restarted(world, name, level):
 
 def test_all_members_support_it__group_is_raised_in_one_entry():
     async def scenario():
-        async with members(n1=3, n2=3, n3=3) as world:
-            await until(lambda: levels_of(world) == [3, 3, 3])
+        async with members(n1=9, n2=9, n3=9) as world:
+            await until(lambda: levels_of(world) == [9, 9, 9])
             log = world.leader.host.engine.groups[GROUP].raft.log
             raises = [e for e in log.slice(1, log.last_index) if e.kind == msg.LEVEL]
-            assert len(raises) == 1, "one entry, not one for each level"
+            assert list(map(level_in, raises)) == [7, 9], "not one entry for each level"
             status = world.leader.host.group_status()[0]
-            assert status["feature_level"] == 3
+            assert status["feature_level"] == 9
+
+    asyncio.run(scenario())
+
+
+def test_member_that_never_started__a_quorum_reaches_the_lowest_level_and_is_then_ready():
+    async def scenario():
+        nodes = specs(*NODES)
+        configuration = Configuration(tuple(Member(n.id, f"inc-{n.id}") for n in nodes))
+        first, second = Process("n1", nodes), Process("n2", nodes)
+        upgrader = LevelUpgrader(first.host)
+        try:
+            await first.start(configuration)
+            assert "start a quorum of its members" in upgrader.readiness()
+            await second.start(configuration)
+            await until(lambda: upgrader.readiness() is None)
+            assert (await first.host.call(GROUP, Add(1)))[0] == 200
+            log = first.host.engine.groups[GROUP].raft.log
+            assert [each.kind for each in log.slice(1, 2)] == [msg.LEVEL, msg.NOOP]
+            assert first.machine.level == 7
+            assert not first.host.engine.snapshotter.taken, "a new log has no old data"
+        finally:
+            await asyncio.gather(first.stop(), second.stop())
 
     asyncio.run(scenario())
 
 
 def test_one_member_is_older__group_stays_until_it_is_upgraded():
     async def scenario():
-        async with members(n1=2, n2=2, n3=1) as world:
+        async with members(n1=8, n2=8, n3=7) as world:
             await world.settled()
             await asyncio.sleep(0.3)
-            assert levels_of(world) == [1, 1, 1]
-            await restarted(world, "n3", level=2)
-            await until(lambda: levels_of(world) == [2, 2, 2])
+            assert levels_of(world) == [7, 7, 7]
+            await restarted(world, "n3", level=8)
+            await until(lambda: levels_of(world) == [8, 8, 8])
 
     asyncio.run(scenario())
 
 
 def test_leadership_moves_before_the_upgrade__the_new_leader_raises_and_all_stop_polling():
     async def scenario():
-        async with members(n1=2, n2=2, n3=1) as world:
+        async with members(n1=8, n2=8, n3=7) as world:
             await until(lambda: world.leader)
             first = world.leader.name
             second = "n2" if first == "n1" else "n1"
             await until(lambda: sum(each._timer.is_running for each in world.upgraders) <= 1)
             world.leader.host.transfer(GROUP, second)
             await until(lambda: world.members[second].host.is_leader(GROUP))
-            await restarted(world, "n3", 2)
-            await until(lambda: levels_of(world) == [2, 2, 2])
+            await restarted(world, "n3", 8)
+            await until(lambda: levels_of(world) == [8, 8, 8])
             await until(lambda: not any(each._timer.is_running for each in world.upgraders))
 
     asyncio.run(scenario())
@@ -145,19 +167,19 @@ def test_leadership_moves_before_the_upgrade__the_new_leader_raises_and_all_stop
 
 def test_one_member_is_offline__group_stays_until_it_is_back():
     async def scenario():
-        async with members(n1=1, n2=2, n3=2) as world:
+        async with members(n1=7, n2=8, n3=8) as world:
             await world.settled()
             gone = world.members["n1"]
             await world.drop(gone)
             await until(lambda: world.leader is not None)
             await asyncio.sleep(0.3)
-            assert levels_of(world) == [1, 1], "an offline member may run an older release"
+            assert levels_of(world) == [7, 7], "an offline member may run an older release"
             world.members["n1"] = gone
             await restarted_from(world, gone)
-            await until(lambda: levels_of(world) == [2, 2, 2])
+            await until(lambda: levels_of(world) == [8, 8, 8])
 
     async def restarted_from(world, gone):
-        process = Process("n1", world.nodes, disk=gone.disk.kill(), level=2)
+        process = Process("n1", world.nodes, disk=gone.disk.kill(), level=8)
         world.members["n1"] = process
         await process.links.start()
         process.host.start()
@@ -168,10 +190,10 @@ def test_one_member_is_offline__group_stays_until_it_is_back():
 
 def test_member_with_another_incarnation__counts_as_not_connected():
     async def scenario():
-        async with members(n1=2, n2=2, n3=2) as world:
+        async with members(n1=8, n2=8, n3=8) as world:
             upgrader = world.upgraders[0]
             await until(lambda: world.members["n1"].links.peer("n2") is not None)
-            assert upgrader._supports(Member("n2", "inc-n2")) == 2
+            assert upgrader._supports(Member("n2", "inc-n2")) == 8
             assert upgrader._supports(Member("n2", "inc-other")) == 0
             assert upgrader._supports(Member("n9", "inc-n9")) == 0
 
@@ -197,8 +219,8 @@ def test_recovered_data__within_what_is_supported_is_read():
 @pytest.mark.parametrize(
     ("recovered", "supported", "message"),
     [
-        (state(2), 1, "group 1 is at feature level 2, this node supports up to 1"),
-        (state(1, [entry(msg.LEVEL, encode_level(2))]), 1, "FEATURE_LEVEL_MAX to 2 or more"),
+        (state(8), 7, "group 1 is at feature level 8, this node supports up to 7"),
+        (state(1, [entry(msg.LEVEL, encode_level(8))]), 7, "FEATURE_LEVEL_MAX to 8 or more"),
         (state(NEWER), FEATURE_LEVEL, "start the release that raised it, or a newer one"),
         (state(1, [entry(9)]), FEATURE_LEVEL, "an entry of kind 9 at index 1"),
     ],
@@ -211,50 +233,56 @@ def test_recovered_data_of_a_newer_release__is_refused_with_an_explanation(
 
 
 def test_rollback_warning__only_for_data_below_the_supported_level():
-    raised = state(2, [entry(msg.LEVEL, encode_level(3))])
-    assert "FEATURE_LEVEL_MAX=3 " in levels.rollback_warning(raised, 4)
-    assert not levels.rollback_warning(raised, 3)
-    assert not levels.rollback_warning({}, 4)
+    raised = state(2, [entry(msg.LEVEL, encode_level(7))])
+    assert "FEATURE_LEVEL_MAX=7 " in levels.rollback_warning(raised, 8)
+    assert not levels.rollback_warning(raised, 7)
+    assert not levels.rollback_warning({}, 8)
+
+
+def test_rollback_warning_for_a_level_that_is_not_served__does_not_advise_a_cap():
+    warning = levels.rollback_warning(state(6), 7)
+    assert "once a quorum is running" in warning
+    assert "FEATURE_LEVEL_MAX" not in warning
 
 
 def test_node_capped_below_its_own_log__does_not_start():
     async def scenario():
-        async with members(n1=2, n2=2, n3=2) as world:
-            await until(lambda: levels_of(world) == [2, 2, 2])
+        async with members(n1=8, n2=8, n3=8) as world:
+            await until(lambda: levels_of(world) == [8, 8, 8])
             disk = world.members["n3"].disk
             await world.drop(world.members["n3"])
-            with pytest.raises(ConfigProblem, match="at feature level 2, this node supports up to"):
-                Process("n3", world.nodes, disk=disk.kill(), level=1)
+            with pytest.raises(ConfigProblem, match="at feature level 8, this node supports up to"):
+                Process("n3", world.nodes, disk=disk.kill(), level=7)
 
     asyncio.run(scenario())
 
 
 def test_capped_node_receives_a_raised_log__stops_and_writes_nothing():
     async def scenario():
-        async with members(n1=1, n2=2, n3=2) as world:
+        async with members(n1=7, n2=8, n3=8) as world:
             await world.settled()
             capped = world.members["n1"]
-            # Make the peers believe that n1 supports level 2, to test n1's own check as a second
+            # Make the peers believe that n1 supports level 8, to test n1's own check as a second
             # defence.
             for process in (world.members["n2"], world.members["n3"]):
-                peer = msgspec.structs.replace(process.links.peer("n1"), feature_level=2)
+                peer = msgspec.structs.replace(process.links.peer("n1"), feature_level=8)
                 process.links.up["n1"].peer = peer
             if world.leader is capped:
                 capped.host.transfer(GROUP, "n2")
             await until(lambda: capped.reasons)
             assert (
-                "group 1 is at feature level 2, this node supports up to 1" in (capped.reasons[0])
+                "group 1 is at feature level 8, this node supports up to 7" in (capped.reasons[0])
             )
             assert isinstance(capped.host.fatal_error, ConfigProblem)
             _, recovered = Wal.open(capped.disk.kill(), segment_bytes=65_536)
-            check_recovered(recovered, 1)
+            check_recovered(recovered, 7)
 
     asyncio.run(scenario())
 
 
 def test_entry_of_an_unknown_kind__stops_the_node_and_blocks_its_restart():
     async def scenario():
-        async with members(n1=1, n2=1, n3=1) as world:
+        async with members(n1=7, n2=7, n3=7) as world:
             await world.settled()
             leader = world.leader
             group = leader.host.engine.groups[GROUP]
@@ -277,7 +305,7 @@ def test_group_made_with_raised_members__begins_at_the_base_level():
 
     async def scenario():
         process = Process("n1", specs("n1"))
-        raised = Configuration((Member("n1", "inc-n1"),), feature_level=2)
+        raised = Configuration((Member("n1", "inc-n1"),), feature_level=8)
         process.host.create_group(GROUP, raised, process.machine)
         group = process.host.engine.groups[GROUP]
         assert (group.level, group.configuration.feature_level) == (1, 1)
@@ -293,10 +321,10 @@ def test_group_made_with_raised_members__begins_at_the_base_level():
 
 
 def test_codec__knows_what_a_command_needs():
-    assert CODEC.newest_level == 3
+    assert CODEC.newest_level == 9
     assert CommandCodec({"add": Add}).newest_level == 1
     needs = [CODEC.level_of(each) for each in (Add(1), Fresh(1), Grown(1), Grown(1, fair=True))]
-    assert needs == [1, 2, 1, 3]
+    assert needs == [1, 8, 1, 9]
 
 
 def test_keyed_command__needs_the_level_of_the_wrapped_command(monkeypatch):
@@ -320,7 +348,7 @@ class RaisedGroup:
         self.level = level
 
 
-@pytest.mark.parametrize(("level", "refused"), [(1, {2: 2, 4: 3}), (2, {4: 3}), (3, {})])
+@pytest.mark.parametrize(("level", "refused"), [(7, {2: 8, 4: 9}), (8, {4: 9}), (9, {})])
 def test_batch_with_a_too_new_command__only_that_command_is_refused(level, refused):
     commands = [Add(1), Fresh(2), Grown(3), Grown(4, fair=True)]
     rids = [1, 2, 3, 4]
@@ -340,14 +368,14 @@ def test_batch_with_a_too_new_command__only_that_command_is_refused(level, refus
 
 def test_command_above_the_group__is_refused_at_any_node_and_goes_through_once_raised():
     async def scenario():
-        async with members(n1=2, n2=2, n3=1) as world:
+        async with members(n1=8, n2=8, n3=7) as world:
             for process in world.members.values():
                 process.host.engine.groups[GROUP].machine.codec = CODEC
             await world.settled()
             for process in world.members.values():
                 status, body = await process.host.call(GROUP, Fresh(7))
                 assert (status, body["code"]) == (409, "feature_level")
-                assert "group 1 is at 1" in body["message"]
+                assert "group 1 is at 7" in body["message"]
                 # The leader checks forwarded batches too.
                 sink = Sink()
                 process.host.forwarder.submit(
@@ -357,9 +385,9 @@ def test_command_above_the_group__is_refused_at_any_node_and_goes_through_once_r
                 assert sink.responses[0][1] == 409
             log = world.leader.host.engine.groups[GROUP].raft.log
             assert not [e for e in log.slice(1, log.last_index) if e.kind == msg.COMMAND]
-            raised = await restarted(world, "n3", level=2)
+            raised = await restarted(world, "n3", level=8)
             raised.machine.codec = CODEC
-            await until(lambda: levels_of(world) == [2, 2, 2])
+            await until(lambda: levels_of(world) == [8, 8, 8])
             status, _ = await raised.host.call(GROUP, Fresh(7))
             assert status == 200
             await until(
@@ -392,10 +420,10 @@ def test_joiner_that_supports_less_than_the_group__is_refused_with_both_levels(t
         for upgrader in upgraders:
             await upgrader.stop()
         await stop(gone)
-        gone.level = 1
+        gone.level = 7
         await start(gone)
         await until(lambda: all(n.links.peer(gone.name) is not None for n in rest))
-        with pytest.raises(DssError, match=f"{gone.name} supports up to 1") as refused:
+        with pytest.raises(DssError, match=f"{gone.name} supports up to 7") as refused:
             await service.add(gone.name)
         assert refused.value.code == "feature_level"
         assert f"at feature level {FEATURE_LEVEL}" in refused.value.message

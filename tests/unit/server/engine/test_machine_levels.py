@@ -84,7 +84,7 @@ def test_lock_snapshot_of_a_newer_version__is_refused_and_says_so() -> None:
 
 
 def test_levels__each_is_documented() -> None:
-    assert list(levels.LEVELS) == list(range(levels.BASE_LEVEL, levels.FEATURE_LEVEL + 1))
+    assert list(levels.LEVELS) == list(range(levels.SERVED_LEVEL_MIN + 1, levels.FEATURE_LEVEL + 1))
     assert all(levels.LEVELS.values())
     document = (Path(__file__).parents[4] / "docs/internals/releases.md").read_text()
     for level, brings in levels.LEVELS.items():

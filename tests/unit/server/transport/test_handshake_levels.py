@@ -1,6 +1,4 @@
-"""Tests the feature level and role in the handshake, including with releases that lack them."""
-
-import hmac
+"""Tests the feature level and role in the handshake."""
 
 import msgspec
 import pytest
@@ -9,39 +7,7 @@ from dss.server.transport import handshake
 from dss.server.transport.handshake import Acceptor, Dialer, HandshakeRefused, Hello, Welcome
 from helpers.in_process.raft_nodes import identity
 
-SECRET = b"s" * 32
-
-
-class OldHello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The Hello message of a release without feature levels."""
-
-    magic: str
-    cluster_id: str
-    node_id: str
-    to: str
-    incarnation: str
-    boot_id: str
-    nonce: bytes
-    secret_id: bytes = b""
-
-
-class OldWelcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    magic: str
-    node_id: str
-    incarnation: str
-    boot_id: str
-    nonce: bytes
-    proof: bytes
-
-
 encode = msgspec.msgpack.encode
-
-
-def old_check(hello: bytes, data: bytes) -> None:
-    """Verify a Welcome as an old release does: decode it, blank the proof and encode it again."""
-    welcome = msgspec.msgpack.decode(data, type=OldWelcome)
-    unsigned = encode(msgspec.structs.replace(welcome, proof=b""))
-    assert hmac.compare_digest(handshake._prove(SECRET, b"accept", hello, unsigned), welcome.proof)
 
 
 def shake(dialer, acceptor):
@@ -51,35 +17,35 @@ def shake(dialer, acceptor):
 
 
 def test_both_announce_levels__each_learns_the_others():
-    dialer = Dialer(identity("b", level=2), "a")
-    welcome, hello = shake(dialer, Acceptor(identity("a", level=5), frozenset(("b",))))
-    assert (welcome.feature_level, hello.feature_level) == (5, 2)
+    dialer = Dialer(identity("b", level=7), "a")
+    welcome, hello = shake(dialer, Acceptor(identity("a", level=8), frozenset(("b",))))
+    assert (welcome.feature_level, hello.feature_level) == (8, 7)
 
 
-def test_dialer_without_levels__is_accepted_and_can_verify_the_welcome():
-    acceptor = Acceptor(identity("a", level=5), frozenset(("b",)))
-    secret_id = handshake._secret_id(SECRET)
-    hello = encode(OldHello("dss-peer/1", "test", "b", "a", "i", "boot", b"n" * 32, secret_id))
-    welcome = acceptor.on_hello(hello)
-    old_check(hello, welcome)
-    proof = encode(handshake.Proof(handshake._prove(SECRET, b"dial", hello, welcome)))
-    assert acceptor.on_proof(proof).feature_level == 0
+REMEDY = "supports only feature level 6, and its peers need 7. Upgrade it, or unset its FEATURE_"
 
 
-def test_acceptor_without_levels__supports_the_base_level():
-    dialer = Dialer(identity("b", level=2), "a")
-    received = msgspec.msgpack.decode(dialer.hello(), type=OldHello)
-    assert received.secret_id == handshake._secret_id(SECRET), "it reads the longer hello"
-    unsigned = OldWelcome("dss-peer/1", "a", "i", "boot", b"n" * 32, b"")
-    proof = handshake._prove(SECRET, b"accept", dialer.hello(), encode(unsigned))
-    welcome, _ = dialer.on_welcome(encode(msgspec.structs.replace(unsigned, proof=proof)))
-    assert welcome.feature_level == 1
+def test_dialer_below_the_lowest_level__is_refused_with_the_remedy():
+    acceptor = Acceptor(identity("a"), frozenset(("b",)))
+    with pytest.raises(HandshakeRefused, match=f"'b' {REMEDY}"):
+        acceptor.on_hello(Dialer(identity("b", level=6), "a").hello())
+
+
+def test_acceptor_below_the_lowest_level__is_refused_with_the_remedy():
+    with pytest.raises(HandshakeRefused, match=f"'a' {REMEDY}"):
+        shake(Dialer(identity("b"), "a"), Acceptor(identity("a", level=6), frozenset(("b",))))
+
+
+def test_dialer_of_a_release_without_levels__is_refused():
+    hello = encode([1, "dss-peer/1", "test", "b", "a", "i", "boot", b"n" * 32, b""])
+    with pytest.raises(HandshakeRefused, match="supports only feature level 1"):
+        Acceptor(identity("a"), frozenset(("b",))).on_hello(hello)
 
 
 @pytest.mark.parametrize("side", ["hello", "welcome"])
 def test_level_altered_in_transit__is_refused(side):
-    dialer = Dialer(identity("b", level=1), "a")
-    acceptor = Acceptor(identity("a", level=1), frozenset(("b",)))
+    dialer = Dialer(identity("b", level=7), "a")
+    acceptor = Acceptor(identity("a", level=7), frozenset(("b",)))
     hello = dialer.hello()
     if side == "hello":
         fields = msgspec.msgpack.decode(hello)

@@ -101,10 +101,9 @@ def test_peer_falls_silent_before_its_first_heartbeat__its_link_is_closed():
     run(scenario())
 
 
-@pytest.mark.parametrize("options", [{"level": 4}, {"role": "cache"}])
-def test_silent_older_release_or_cache_pair__keeps_its_link(options):
+def test_silent_cache_pair__keeps_its_link():
     async def scenario():
-        async with connected("ab", **options) as (a, b):
+        async with connected("ab", role="cache") as (a, b):
             await b.announce()
             await a.tick(10)
             assert a.links.up["b"].transport is not None

@@ -9,7 +9,7 @@ import pytest
 
 from dss.server.core.raft.messages import AppendRequest, Entry, Heartbeat
 from dss.server.transport.multiplexer import Multiplexer
-from dss.server.transport.wire import Cast, Fragment, encode_frame, encode_frames, stream_of
+from dss.server.transport.wire import Cast, Fragment, encode_frame, stream_of
 
 
 def append(group, size, index=1):
@@ -125,12 +125,3 @@ def test_peer_never_completes_its_messages__is_refused(monkeypatch):
     monkeypatch.setattr("dss.server.common.internal_limits.PEER_OUTBOX_BYTES_MAX", 1_000)
     with pytest.raises(ValueError, match="incomplete"):
         Path(1, 0).ends[1].on_frame(encode_frame(Fragment(1, b"\xff" * 2_001))[4:])
-
-
-def test_older_release__gets_only_plain_frames():
-    written, messages = [], [append(1, 100_000), Heartbeat(1, 1, 0)]
-    end = Multiplexer(written.append, lambda: 0)
-    end.has_windows = False
-    end.send(messages)
-    end.on_read(100_000, is_mid_frame=False)
-    assert written == [encode_frames(messages)]

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from dss.base.levels import BASE_LEVEL
 from dss.server.common.internal_limits import TRACE_LINES_MAX
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
@@ -33,12 +34,43 @@ class RaftBase:
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "_ack_index", "_apply_due_ms", "_apply_paused", "_applying_index", "_backoff_until_ms",
-        "_behind_rejections", "_campaign_term", "_election_ms", "_leader_contact_ms", "_leading",
-        "_out", "_retrying", "_rng", "_state_saved", "_tick_due", "_timeout_ms", "_votes",
-        "applied_index", "commit_index", "counters", "group", "leader", "log", "membership",
-        "node_id", "now_ms", "quiescent", "removed_at", "role", "settings", "synced_index", "term",
-        "trace", "unplanned_elections", "unwritten", "voted_for",
+        "_ack_index",
+        "_apply_due_ms",
+        "_apply_paused",
+        "_applying_index",
+        "_backoff_until_ms",
+        "_behind_rejections",
+        "_campaign_term",
+        "_election_ms",
+        "_leader_contact_ms",
+        "_leading",
+        "_out",
+        "_retrying",
+        "_rng",
+        "_state_saved",
+        "_tick_due",
+        "_timeout_ms",
+        "_votes",
+        "applied_index",
+        "commit_index",
+        "counters",
+        "group",
+        "leader",
+        "level_min",
+        "log",
+        "membership",
+        "node_id",
+        "now_ms",
+        "quiescent",
+        "removed_at",
+        "role",
+        "settings",
+        "synced_index",
+        "term",
+        "trace",
+        "unplanned_elections",
+        "unwritten",
+        "voted_for",
     )  # fmt: skip
 
     def __init__(
@@ -55,8 +87,10 @@ class RaftBase:
         settings: RaftSettings,
         rng: RandomSource,
         now_ms: int,
+        level_min: int = BASE_LEVEL,
     ) -> None:
         self.group = group
+        self.level_min = level_min  # A new leader raises a lower feature level to this one.
         self.node_id = node_id
         self.settings = settings
         self.term = term

@@ -18,7 +18,7 @@ While the fsync is running, `step` may be called only with events that `Raft.nee
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.raft.messages import Configuration, Entry, Member, RaftMessage, SnapshotChunk
 
 # --- events -------------------------------------------------------------------------------
@@ -78,7 +78,7 @@ class ChangeMembers(msgspec.Struct, frozen=True, gc=False):
     ref: int
     member: Member
     remove: bool = False
-    feature_level: int = BASE_LEVEL
+    feature_level: int = SERVED_LEVEL_MIN
     """The highest feature level that the new member supports. It must not be below the group's."""
 
 

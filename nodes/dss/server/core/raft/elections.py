@@ -104,6 +104,7 @@ class Elections(RaftBase):
         self._retrying = False
         self._transition(LEADER, self.node_id, "won the election")
         self._leading = Leadership(self)
+        self._leading.begin_term()
 
     def _is_up_to_date(self, request: msg.VoteRequest) -> bool:
         """Return True if the candidate's log is at least as up to date as this node's (§3.6.1)."""

@@ -53,6 +53,18 @@ class Leadership(Replication):
         self.transfer_until_ms = 0
         self._log_ms_base = raft.log.last_log_ms
         self._log_clock_ms: int | None = None  # When this term's no-op was applied.
+        self.noop_index = 0
+
+    def begin_term(self) -> None:
+        """Append this term's no-op entry, after a LEVEL entry if the feature level is too low.
+
+        Commands, reads and timers all come after the no-op, so none is served at the lower level.
+        A quorum commits the LEVEL entry, because nodes refuse peers that do not support it. The
+        entry changes no member, so the rules of `_change_refusal` do not apply to it.
+        """
+        raft = self._raft
+        if raft.membership.configuration.feature_level < raft.level_min:
+            self._append(msg.LEVEL, members.encode_level(raft.level_min), self._log_ms_base)
         self.noop_index = self._append(msg.NOOP, b"", self._log_ms_base)
 
     def log_ms(self, now_ms: int) -> int:
@@ -134,7 +146,7 @@ class Leadership(Replication):
         # appends a different entry 2 and crashes. S1 leads term 4 and replicates its old entry to
         # S3. Three nodes now have that entry, yet S5 can still win term 5 and overwrite it, because
         # its last term is newer. That becomes impossible once an entry of term 4 is on three disks,
-        # which also commits all entries before it. This term's entries begin with its no-op.
+        # which also commits all entries before it. This term's commands follow its no-op.
         if index > raft.commit_index and index >= self.noop_index:
             raft.commit_index = index
             if not self.thrift.eager and self.transfer_target is None:

@@ -144,7 +144,7 @@ NODE_GROUP: Final = 2**32 - 1
 NODE_HEARTBEAT: Final = HeartbeatResponse(NODE_GROUP, 0)
 """One heartbeat between two nodes that replaces those of all the idle Raft groups they share.
 
-It is addressed to a group id that does not exist, so older releases ignore it.
+It is addressed to a group id that does not exist.
 """
 
 
@@ -188,8 +188,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 class PayloadRequest(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     """Requests the queue payloads with sequence numbers above `after`, up to `through`.
 
-    The engine handles this message and its response, and the Raft core never sees them. They are
-    sent only within groups at feature level 4 or above, so never to an older release.
+    The engine handles this message and its response, and the Raft core never sees them.
     """
 
     group: int
