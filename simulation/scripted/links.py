@@ -40,7 +40,7 @@ class SimSocket:
     def open(self) -> None:
         self._link.transport, self._link.peer = cast(asyncio.Transport, self), self._peer
         self._link.established.set_result(None)
-        self._node.loop.run(partial(self._link._open, self._peer))
+        self._node.loop.run(partial(self._link.links.link_made, self._link))
 
     def is_closing(self) -> bool:
         return self._is_closed
