@@ -155,7 +155,7 @@ spec:
                 minimum: 0
                 maximum: 1000
                 description: Caps the data's feature level, so that you can roll back to the previous
-                  image. 0 means no cap.
+                  image. It must be at least 7, or 0 for no cap.
                 default: 0
               lock:
                 type: object

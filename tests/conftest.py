@@ -20,7 +20,7 @@ pytest_plugins = ["helpers.durations", "helpers.fast_collection", "helpers.suite
 
 ROOT = Path(__file__).parents[1]
 PROCESSES = ROOT / "tests/processes"
-RELEASED = "5f3ce5a"
+RELEASED = "0d4205d5"
 WORKERS_MAX = 8
 """Each worker collects all tests and reserves a block of ports, so more workers gain nothing."""
 NEEDS_NETWORK = {"slow", "faults", "celery_suites", "limits_suite", "apps", "compose", "kube"}
@@ -171,8 +171,6 @@ def released(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     An indirect parameter selects another commit than RELEASED.
     """
     commit = getattr(request, "param", RELEASED)
-    if TLS_EVERYWHERE and commit == RELEASED:
-        pytest.skip(f"not applicable: the release {RELEASED} has no TLS")
     packed = subprocess.run(["git", "-C", ROOT, "archive", commit, "nodes"], capture_output=True)
     if packed.returncode:
         pytest.skip(f"the repository has no commit {commit}: fetch its whole history")

@@ -101,8 +101,7 @@ jobs:
         # Ubuntu's sudo-rs ignores --preserve-env without a list.
         shell: >-
           sudo --preserve-env=PATH,KUBECONFIG,TEST_NO_SKIPS
-          --preserve-env=E2E_AUDIT_LOG,E2E_FAULT_CMD,E2E_INGRESS,E2E_S3_IMAGE,E2E_PAIRED_NODE_IMAGE
-          --preserve-env=E2E_RELEASED_NODE_IMAGE,E2E_RELEASED_OPERATOR_IMAGE
-          --preserve-env=E2E_UNPAIRED_NODE_IMAGE,E2E_UNPAIRED_OPERATOR_IMAGE
+          --preserve-env=E2E_AUDIT_LOG,E2E_FAULT_CMD,E2E_INGRESS,E2E_S3_IMAGE
+          --preserve-env=E2E_RELEASED_OPERATOR_IMAGE
           --preserve-env=E2E_PREVIOUS_NODE_IMAGE,E2E_PREVIOUS_OPERATOR_IMAGE
           bash -e {0}

@@ -51,11 +51,11 @@ class Probe:
     def start_cluster(self) -> Urls:
         from dss.deploy.model import cluster_of
         from dss.deploy.render_local import render_local
-        from dss.node import main
+        from dss.server.node.process import run
 
         def run_node(name: str) -> None:
             self._scheduler.set_owner(name)
-            raise RuntimeError(f"{name} exited with code {main()}")
+            raise RuntimeError(f"{name} exited with code {run(os.environ)}")
 
         urls = defaultdict(list)
         for node in render_local(cluster_of(3, 3, 2), Path("data"), cluster_secret="count" * 8):

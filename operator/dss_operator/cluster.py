@@ -44,10 +44,11 @@ from dss_operator.changes.roller import PodRoller, max_unavailable
 from dss_operator.changes.sampler import Sampler, lock_disruption
 from dss_operator.changes.secret_cache import SecretCache
 from dss_operator.changes.stages import next_stages, refresh_mounted_files, render_stages
+from dss_operator.changes.support import unsupported_reason
 from dss_operator.changes.tls import reconcile_tls, trust_of
 from dss_operator.changes.tls_default import plaintext_warnings, plan_tls_records, with_tls_setting
 from dss_operator.changes.token_rotation import TokenRotation
-from dss_operator.changes.tokens import UserTokens, supports_viewers
+from dss_operator.changes.tokens import UserTokens
 from dss_operator.changes.view import ClusterView, current_view, view_of
 from dss_operator.clients.events import Event, EventRecorder
 from dss_operator.clients.kube import CLUSTERS, ApiError, Kube, LeaseNotHeld
@@ -174,6 +175,8 @@ class ClusterReconciler:
         self._rotation = TokenRotation(self._nodes, deps.new_secret)
         self.view: ClusterView | None = None
         """None while the cluster's queues and users cannot be changed."""
+        self._unsupported = ""
+        """Why the cluster is too old for this operator, or ""."""
         self._changes = Findings()
         self._pod_problems = PodProblems(deps.kube, self._nodes, deps.clock)
         self._status_writer = StatusWriter(deps.kube, deps.clock)
@@ -364,15 +367,19 @@ class ClusterReconciler:
             return
         resource = msgspec.structs.replace(resource, spec=spec)
         context = self._new_context(resource, observed)
+        self._unsupported = await unsupported_reason(context)
+        if self._unsupported:
+            self._refuse_spec(resource, ConfigProblem(self._unsupported))
+            self.view = None
+            return
         findings = context.findings
         findings.plaintext = plaintext_warnings(written, spec)
         if not context.ever_ready and spec.auth.enabled:
             # Running applications retry at once, so the nodes' first token list must admit them.
             users = self._user_tokens.load(context)
             await self._deps.admit_users(self._deps, current_view(context, self._nodes, users))
-        viewers = await supports_viewers(context, generated="viewer" in self._secrets.tokens)
         await self._rotation.advance(context, resource.annotations, self._secrets.tokens)
-        tokens = await self._user_tokens.reconcile(context, self._rotation, viewers=viewers)
+        tokens = await self._user_tokens.reconcile(context, self._rotation)
         stages = await next_stages(context, kube, self._nodes)
         ca_request = resource.annotations.get(ROTATE_CA, "")
         tls = await reconcile_tls(context, kube, self._nodes, ca_request)
@@ -395,7 +402,7 @@ class ClusterReconciler:
         self.view = view_of(context, self._nodes, self._user_tokens.users)
         await self._emit(findings.events)
         try:
-            secrets = self._secrets.render(context, tokens, self._rotation.values, viewers=viewers)
+            secrets = self._secrets.render(context, tokens, self._rotation.values)
             rendered = [*tls.objects, *secrets, *render_stages(context, stages)]
         except ConfigProblem as problem:
             # The current member counts may be incompatible with the rest of a changed spec.
@@ -550,6 +557,8 @@ class ClusterReconciler:
         """Return why the operator must not act on a stuck election now, or "" if it may."""
         if resource.paused:
             return "spec.paused is true"
+        if self._unsupported:
+            return self._unsupported
         age_s = self._deps.clock() - self._observed_at
         if age_s > 2 * self._deps.settings.resync_s:
             return "the observed state of the pods is stale"

@@ -441,7 +441,7 @@ class Model:
             world = self._feed(world, other, fx.LinkDown(NAMES[newer]))
         immediate: list[Delivery] = []
         for node, peer in ((other, newer), (newer, other)):
-            up = fx.LinkUp(NAMES[peer], _boot(peer, world.boots[peer]), True)
+            up = fx.LinkUp(NAMES[peer], _boot(peer, world.boots[peer]))
             world, delivered = self._feed_one(world, node, up)
             immediate += delivered
         return self._deliver_all(world, immediate)

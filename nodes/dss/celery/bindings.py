@@ -29,7 +29,6 @@ from dss.celery.binding_records import Records
 from dss.celery.settings import OUTAGE
 from dss.client.client import Client
 from dss.client.queues.queue import requests_of
-from dss.client.transport.older_nodes import OlderNode
 
 EXPIRES_S: Final = 60.0
 """How long the binding of a temporary queue lasts without renewal."""
@@ -149,7 +148,7 @@ class Bindings:
         """Return True if a control queue of this exchange is being consumed."""
         try:
             queues = await self._queues()
-        except Forbidden, OlderNode:
+        except Forbidden:
             return False
         for name, consumers in queues.items():
             if consumers and name.endswith(f".{exchange}") and f".reply.{exchange}" not in name:

@@ -158,7 +158,7 @@ def _configure_encoding() -> None:
 
 
 def _decode_arguments(args: argparse.Namespace) -> str:
-    """Decode as UTF-8, in place, the arguments that the locale's encoding could not decode.
+    """Decode the arguments as UTF-8, in place, whatever the locale's encoding is.
 
     Paths and the child command of `dss lock run` are left unchanged.
 
@@ -169,18 +169,12 @@ def _decode_arguments(args: argparse.Namespace) -> str:
         words = value if isinstance(value, list) else [value]
         if name == "command_line" or not all(isinstance(word, str) for word in words):
             continue
-        raw = [os.fsencode(word) if _has_undecoded_bytes(word) else word.encode() for word in words]
         try:
-            decoded = [word.decode() for word in raw]
+            decoded = [os.fsencode(word).decode() for word in words]
         except UnicodeDecodeError as error:
             return repr(error.object)[1:]
         setattr(args, name, decoded if isinstance(value, list) else decoded[0])
     return ""
-
-
-def _has_undecoded_bytes(word: str) -> bool:
-    """Return True if `word` has bytes that Python could not decode (surrogate escapes)."""
-    return any("\udc80" <= character <= "\udcff" for character in word)
 
 
 def _unknown_arguments_message(args: argparse.Namespace, unknown: Sequence[str]) -> str:

@@ -28,7 +28,6 @@ from dss.client.checks import Duration
 from dss.client.redis_errors import CONNECTION_ERRORS, add_redis_bases, load_redis_errors
 from dss.client.sync import Client, connect
 from dss.client.sync.chunked_cache import ChunkedCache, is_large
-from dss.client.transport.older_nodes import OlderNode
 from dss.django.checks import check_caches, refuse_shared_keys
 from dss.django.client_argument import accept_client_argument
 from dss.django.key_patterns import KeyPattern, escape, shortened_head
@@ -401,8 +400,8 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def _incr(self, key: str, delta: Any) -> Any:
         """Add `delta` to the key's value. Return the new value, or None if the key is missing."""
         if is_counter(delta):
-            # Invalid: the value or the sum is no 64-bit integer, or the node is an older one.
-            with suppress(Invalid, OlderNode):
+            # Invalid: the value or the sum is no 64-bit integer.
+            with suppress(Invalid):
                 return self._dss_client._run_direct(
                     lambda one: one.cache._incr_existing(key, delta)
                 )
@@ -417,8 +416,6 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
                 # Rounding up to the shortest TTL would keep a busy counter alive for ever.
                 if self._replace(key, entry.version, b"", 0):
                     return None
-            elif all(map(is_counter, (value, delta, total))):  # on an older node
-                return self._dss_client.cache.incr(key, delta, ttl=ttl, ttl_from="created")
             elif self._replace(key, entry.version, self._codec.encode(key, total), ttl):
                 return total
 

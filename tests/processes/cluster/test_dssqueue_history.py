@@ -5,7 +5,6 @@ from urllib.parse import urlsplit
 import pytest
 
 from dss_operator.clients.node_client import HttpNodeClient
-from helpers.in_process.operator.changes import ENFORCING
 from helpers.in_process.operator.resources import ResourcesLab
 from helpers.processes.dss_up import request
 from helpers.processes.operator_nodes import queue_nodes
@@ -19,7 +18,7 @@ HISTORY = {"historyMs": 3_600_000, "historyMaxBytes": 1_000_000}
 
 async def apply_each(url, level, *specs):
     """Declare each of the settings in turn. Yield the resource's condition, and the queue's."""
-    lab, client = ResourcesLab(image=ENFORCING), HttpNodeClient()
+    lab, client = ResourcesLab(), HttpNodeClient()
     lab.nodes.data_level = level
     await lab.converge()
     host = urlsplit(url).hostname

@@ -98,7 +98,6 @@ def test_only_the_worker_has_a_narrow_token__the_site_sees_its_attempts(run_task
     run_task((CURRENT, "wide"), (CURRENT, "narrow"), (CURRENT, "wide"))
 
 
-@pytest.mark.parametrize("released", ["b578516"], indirect=True)
 def test_mixed_releases__read_each_others_records(run_task, released):
     old, new = (released, "wide"), (CURRENT, "wide")
     run_task(old, new, old)

@@ -191,7 +191,7 @@ def test_blocking_client_after_a_fork__works_in_both_processes() -> None:
             queue.send("hello")
             print(queue.receive()[0].body, client.cache.get("k"), leaders.leader())
 
-        client.cache.put("k", "v")
+        client.cache.set("k", "v")
         work()
         for _ in range(2): in_child(work)
         work()

@@ -72,7 +72,9 @@ class Problem(CliError):
             document.get("detail") or document.get("title") or f"{endpoint} returned HTTP {status}"
         )
         if status == 404 and (not code or error_text.is_unknown_route(message)):
-            code = "unknown_route"  # proxies send no code, and older nodes send `not_found`
+            code = "unknown_route"  # proxies send no code, and release 0.1.0 sends `not_found`
+        if document.get("code"):
+            message = error_text.with_upgrade_advice(code, message)
         retryable = code in _TRY_AGAIN_CODES or status in _TRY_AGAIN_STATUSES
         is_usage_error = status in (413, 422)
         exit_code = EXIT_TRY_AGAIN if retryable else EXIT_USAGE if is_usage_error else EXIT_FAILED

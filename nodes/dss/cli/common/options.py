@@ -1,4 +1,4 @@
-"""Building blocks for the argument parsers: subcommands, aliases and validated argument types."""
+"""Building blocks for the argument parsers: subcommands and validated argument types."""
 
 import argparse
 import difflib
@@ -10,14 +10,20 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import NODES_PER_ROLE_MAX
 from dss.base.redaction import redact
+from dss.base.sizes import parse_size
 
 _OPERAND: Final = "\0"
 """A prefix that hides an operand's leading dash from argparse. Arguments cannot contain NUL."""
-ALIASES: Final = {"ls": "list", "put": "set", "put-many": "set-many", "rm": "delete-many"}
-"""Command names of earlier releases that still work, and the current name of each."""
-_SYNONYMS: Final = {"del": "delete", "rm": "delete", "publish": "send"}
+_SYNONYMS: Final = {
+    "del": "delete",
+    "dss cache rm": "delete-many",
+    "ls": "list",
+    "publish": "send",
+    "put": "set",
+    "put-many": "set-many",
+    "rm": "delete",
+}
 """Words that users try as commands, and the command that the error message suggests instead."""
-_SIZE: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?(?:([kmgt])(i?))?b?", re.IGNORECASE)
 
 
 class Parser(argparse.ArgumentParser):
@@ -65,8 +71,9 @@ def _command_hint(program: str, message: str) -> str:
     typed, commands = found[1], re.findall(r"[\w-]+", found[2])
     if "://" in typed:
         return f"Options follow the command: {program} COMMAND --endpoints {typed}"
-    close = difflib.get_close_matches(_SYNONYMS.get(typed, typed), commands, n=1, cutoff=0.75)
-    return f"Did you mean: {program} {ALIASES.get(close[0], close[0])}" if close else ""
+    word = _SYNONYMS.get(f"{program} {typed}") or _SYNONYMS.get(typed, typed)
+    close = difflib.get_close_matches(word, commands, n=1, cutoff=0.75)
+    return f"Did you mean: {program} {close[0]}" if close else ""
 
 
 def _unmask(value: Any) -> Any:
@@ -147,24 +154,6 @@ def add_group(commands: Commands, name: str, summary: str) -> Commands:
     return add_parser(commands, name, summary).add_subparsers(metavar="COMMAND", required=True)
 
 
-def add_aliases(group: Commands) -> None:
-    """Add the old command names in ALIASES to a command group, such as `dss cache`.
-
-    Call this last, because an alias copies its command's arguments. argparse's built-in aliases are
-    not used: they appear in the help as `list (ls)`, and programs that parse the help expect one
-    command per line.
-    """
-    for alias, name in ALIASES.items():
-        if parser := group.choices.get(name):
-            group.add_parser(
-                alias,
-                help=f"alias of {name}",
-                description=f"Alias of `{parser.prog}`. {parser.description}",
-                parents=[parser],
-                add_help=False,
-            )
-
-
 def bounded_int(text: str, low: int, high: int) -> int:
     """Parse an integer argument between `low` and `high`, inclusive."""
     if not text.isascii() or not text.isdigit() or not low <= int(text) <= high:
@@ -191,13 +180,8 @@ def seconds(text: str) -> float:
 
 def size(text: str) -> int:
     """Parse a number of bytes: `1000`, `64MiB` (powers of 1024) or `1.5GB` (powers of 1000)."""
-    if found := _SIZE.fullmatch(text):
-        number, prefix, binary = found.groups("")
-        digits, _, decimals = number.partition(".")
-        unit = (1024 if binary else 1000) ** ("kmgt".index(prefix.lower()) + 1 if prefix else 0)
-        value: int = int(digits + decimals) * unit // 10 ** len(decimals)
-        if value > 0 and (prefix or not decimals):
-            return value
+    if value := parse_size(text):
+        return value
     raise argparse.ArgumentTypeError(f"expected a size such as 1000000, 64MiB or 1GB, got {text}")
 
 

@@ -11,7 +11,6 @@ This parser is stricter in one respect: text after a closing quote is an error, 
 reads it as another name. The rules follow compose-go's `dotenv/parser.go`.
 """
 
-import codecs
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -75,14 +74,18 @@ def read_env_file(path: str | Path, environ: Mapping[str, str] | None = None) ->
         data = file.read(ENV_FILE_BYTES_MAX + 1)
     if len(data) > ENV_FILE_BYTES_MAX:
         raise ValueError(f"it is larger than {ENV_FILE_BYTES_MAX} bytes: not an .env file")
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in data:
+    try:
+        text = data.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        text = None
+    if text is None or "\0" in text:  # UTF-16 without a byte order mark can be valid UTF-8.
         raise ValueError(
-            "it is saved as UTF-16, which Compose cannot read. Save it as UTF-8, "
-            f"or: iconv -f UTF-16 -t UTF-8 {path} > {path}.new"
+            "it is not UTF-8 text. Save it as UTF-8, for example with: "
+            f"iconv -f UTF-16 -t UTF-8 {path} > {path}.new"
         )
     if b"\r" in data and b"\n" not in data:
         raise ValueError("its lines end with CR alone, so Compose sees one line: convert to LF")
-    return parse_env(data.decode("utf-8-sig", "replace"), str(path), environ)
+    return parse_env(text, str(path), environ)
 
 
 def parse_env(text: str, name: str = ".env", environ: Mapping[str, str] | None = None) -> EnvFile:

@@ -128,12 +128,3 @@ def target_level(group: Group, own: int, supports: Callable[[Member], int]) -> i
         if member.node_id != raft.node_id:
             level = min(level, supports(member))
     return level if level > configuration.feature_level else 0
-
-
-def is_too_new(status: int, body: Any) -> bool:
-    """Return True if a response means that the command was refused for needing a newer feature.
-
-    Either the Raft group's feature level is too low, or a node of an older release does not know
-    the operation.
-    """
-    return status == 422 or (status == 409 and body.get("code") == "feature_level")

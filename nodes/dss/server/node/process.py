@@ -1,15 +1,14 @@
-"""Runs one node as a process, for `dss node` and `python -m dss.node`."""
+"""Runs one node as a process, for `dss node`."""
 
 import contextlib
 import logging
-import os
 import sys
 from collections.abc import Mapping
 from typing import Final
 
 import uvloop
 
-from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData, DssError
+from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData
 from dss.server.config.config import load_node_config
 from dss.server.config.nodes import NodeConfig
 from dss.server.node.node import Node
@@ -56,12 +55,3 @@ def _write_termination_log(problem: ConfigProblem) -> None:
     """Put the reason for an exit into the pod's status, where the operator reads it."""
     with contextlib.suppress(OSError), open(TERMINATION_LOG, "r+", encoding="utf-8") as file:
         file.write(problem.message)
-
-
-def main() -> int:
-    """Run a node for `python -m dss.node`. The container images run `dss node` instead."""
-    try:
-        return run(os.environ)
-    except DssError as error:
-        print(error.message, file=sys.stderr)
-        return EXIT_FAILED

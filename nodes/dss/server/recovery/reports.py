@@ -64,7 +64,9 @@ def decode_reports(data: bytes) -> list[Report]:
     try:
         if len(data) > REPORTS_BYTES_MAX:
             raise ValueError(f"more than {REPORTS_BYTES_MAX // MIB} MiB")
-        return msgspec.json.Decoder(Report).decode_lines(data)
+        return msgspec.json.Decoder(Report).decode_lines(data.decode("utf-8-sig"))
+    except UnicodeDecodeError:
+        raise Invalid("the survivors' reports are not UTF-8 text: save them as UTF-8") from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Invalid(
             f"the survivors' reports cannot be read ({error}). Expected only the lines that "

@@ -70,7 +70,7 @@ def test_function__is_called_once_for_each_key_and_forgotten(tmp_path: Path) -> 
         await two.cache.forget("shop/1")
         await item(1)
         assert calls[3:] == [(1, 7)]
-        await two.cache.put(item.key(), "of another release")
+        await two.cache.set(item.key(), "of another release")
         assert (await item(1))["id"] == 7
 
     run_with_cache_clients(tmp_path, scenario)
@@ -231,7 +231,7 @@ def test_argument_that_only_a_tag_names__separates_results_under_one_key(
             await asyncio.sleep(0.01)
             return f"{number} of {customer}"
 
-        await two.cache.put("invoice/1", "stored without its customer")
+        await two.cache.set("invoice/1", "stored without its customer")
         for _ in range(2):
             assert await invoice("north", 1) == "1 of north"
         assert (calls, client_log()) == (["north"], [])
@@ -388,7 +388,7 @@ def test_async_def_under_the_blocking_client__warns_and_can_still_be_forgotten(
         with pytest.warns(UserWarning, match="the blocking client cannot await") as caught:
             function = client.cache.cached("rate/{currency}")(rate)
         assert caught[0].filename == __file__
-        client.cache.put("rate/eur", 7)
+        client.cache.set("rate/eur", 7)
         assert function.forget("eur")
 
     run_blocking(tmp_path, scenario)

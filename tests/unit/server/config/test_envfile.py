@@ -62,11 +62,11 @@ def test_line_after_a_fault__is_read() -> None:
     assert env.values == {"B": "2"}
 
 
-@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
-def test_utf_16__named_as_the_cause(encoding: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "cp1252"])
+def test_another_encoding__named_as_the_cause(encoding: str, tmp_path: Path) -> None:
     path = tmp_path / ".env"
-    path.write_text("A=1\n", encoding=encoding)
-    with pytest.raises(ValueError, match=r"saved as UTF-16.* Save it as UTF-8"):
+    path.write_text("A=ë\n" if encoding == "cp1252" else "A=1\n", encoding=encoding)
+    with pytest.raises(ValueError, match=r"not UTF-8 text\. Save it as UTF-8"):
         read_env_file(path)
 
 

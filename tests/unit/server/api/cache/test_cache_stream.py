@@ -276,16 +276,16 @@ def test_sdk__all_operations_use_only_the_stream(tmp_path: Path) -> None:
             cache = client.cache
             assert await cache.get("k", default=5) == 5
             for value in (b"\x00\xff", "text ü", {"a": [1, None]}, 17):
-                etag = await cache.put("k", value, ttl=60)
+                etag = await cache.set("k", value, ttl=60)
                 assert await cache.get("k") == value
             assert etag == f'"{(await one.one("get", key="k"))[1]["version"]}"'
             values = await asyncio.gather(*(cache.get("k") for _ in range(50)))
             assert values == [17] * 50
             assert (await cache.delete("k"), await cache.delete("k")) == (True, False)
             with pytest.raises(TooLarge):
-                await cache.put("k", b"x" * (VALUE_BYTES_MAX + 1))
+                await cache.set("k", b"x" * (VALUE_BYTES_MAX + 1))
             with pytest.raises(TooLarge):
-                await cache.put("k", b"x" * (STREAM_MESSAGE_BYTES_MAX + 1))
+                await cache.set("k", b"x" * (STREAM_MESSAGE_BYTES_MAX + 1))
             assert await cache.get("k") is None
         seen = b"".join(registry.render() for registry in setting.registries)
         assert b'method="PUT"' not in seen

@@ -182,7 +182,7 @@ def test_document__without_source_files_lacks_only_descriptions(
 
 def test_imports__a_node_loads_the_reference_and_other_roles_only_on_demand() -> None:
     script = """
-import sys, dss.node
+import sys, dss.server.node.process
 lazy = ("dss.server.api.http_server.openapi", "dss.server.api.http_server.reference")
 assert not [name for name in sys.modules if name.startswith(lazy)]
 roles = ("locks", "queues", "cache")
