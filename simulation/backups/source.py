@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from dss.base.errors import Unavailable
 from dss.base.ids import LOCK_GROUP, META_GROUP
+from dss.base.levels import FEATURE_LEVEL
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.commands import MarkBackup, MarkStep
@@ -96,7 +97,9 @@ class SimSource:
     def state(self, group: int) -> tuple[Part, bytes]:
         self._pause()
         if group in (META_GROUP, LOCK_GROUP):
-            data = (self._cluster.metadata if group == META_GROUP else LockMachine()).snapshot()
+            locks = LockMachine()
+            locks.set_level(0, 0, FEATURE_LEVEL)
+            data = (self._cluster.metadata if group == META_GROUP else locks).snapshot()
             return Part(group, 1, 0, len(data), digest(data)), data
         exported: tuple[Part, bytes] = self._at_leader(group, partial(self._export, group))
         return exported

@@ -55,11 +55,10 @@ from dss.server.core.queues.commands import (
     TrimHistory,
     Withdraw,
     Withdrawn,
-    decode_payload,
     encode_payloads,
 )
 from dss.server.core.queues.endings import Ending
-from dss.server.core.queues.records import CAUSES, with_dead_headers
+from dss.server.core.queues.records import CAUSES
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.restores import QUEUE_RESTORES_MAX
 from dss.server.core.queues.settlements import DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
@@ -133,13 +132,8 @@ class PartitionModel:
         return sequence in self._kept or not (sequence in self.acked or sequence in self.discarded)
 
     def is_payload_of(self, sequence: int, payload: bytes | None) -> bool:
-        """Return True if `payload` is what was sent, apart from any dead-letter headers.
-
-        A replica stores those in the payload if it restores a snapshot below PAYLOAD_FILES_LEVEL.
-        """
-        if payload is None or payload == self.sent[sequence]:
-            return payload is not None
-        return with_dead_headers(decode_payload(payload), ()) == decode_payload(self.sent[sequence])
+        """Return True if `payload` is what was sent."""
+        return payload == self.sent[sequence]
 
     def message_count(self) -> int:
         """Return the number of messages in all queues, excluding dead letters."""

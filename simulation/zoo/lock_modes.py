@@ -157,8 +157,8 @@ def results_lost_in_a_snapshot() -> Iterator[None]:
     """Planted bug: snapshots omit the command results that are stored for retries."""
     original = snapshots._session_row
 
-    def broken(has_level: bool, session: Session) -> Any:
-        row = original(has_level, session)
+    def broken(session: Session) -> Any:
+        row = original(session)
         return (*row[:6], [], *row[7:])
 
     with mock.patch("dss.server.core.locks.snapshots._session_row", broken):

@@ -4,22 +4,23 @@ import pytest
 
 from dss.server.core.mesi import takeover
 from dss.server.core.mesi.peers import Peers
-from simulation.cache.availability import Run, sequence, simulate
+from simulation.cache.availability import sequence, simulate
 from simulation.sequences.events import ON_BANDWIDTH, Kind, parse
 from simulation.sequences.runner import replay
 
 pytestmark = pytest.mark.usefixtures("killed_tasks")
 THREE_NODES = 1
-OUTAGES_OF_0_2_0 = [
+OUTAGES = [
     "lose cache-2; restart cache-1; restart cache-3",
     "kill cache-1; kill cache-2",
     "kill cache-1; flush",
     "cold-start cache-3",
     "cut cache-1 store",
+    "cut cache-1>cache-2",
 ]
 
 
-@pytest.mark.parametrize("text", [*OUTAGES_OF_0_2_0, "cut cache-1>cache-2"])
+@pytest.mark.parametrize("text", OUTAGES)
 def test_sequence__every_key_works_after_each_event(text):
     events = parse(text)
     assert len(simulate(THREE_NODES, events)) == len(events)
@@ -30,19 +31,10 @@ def test_sequence__every_key_works_after_each_event(text):
 @pytest.mark.parametrize(
     "seed",
     [463, 1738, 1228],
-    ids=["two peer lists", "an old list without a store", "0.2.0 renews one way"],
+    ids=["two peer lists", "an old list without a store", "renewals one way"],
 )
 def test_rare_sequence__keeps_the_rule(seed):
     assert simulate(seed, sequence(seed, without={*ON_BANDWIDTH, Kind.OVERLOAD}))
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("released")
-@pytest.mark.parametrize("text", OUTAGES_OF_0_2_0)
-def test_release_0_2_0__violates_the_rule(text, monkeypatch):
-    monkeypatch.setattr(Run, "_must_work", lambda self: True)
-    with pytest.raises(AssertionError, match="after '"):
-        simulate(THREE_NODES, parse(f"old cache-1,cache-2,cache-3; {text}"))
 
 
 def test_node_loses_the_store_during_a_scale_down__its_keys_are_taken_over_in_time():

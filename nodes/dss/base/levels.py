@@ -22,31 +22,12 @@ SERVED_LEVEL_MIN: Final = 7
 A log of a lower level is replayed with the rules of that level, and the group then raises it.
 """
 
-CACHE_HAND_OVER_LEVEL: Final = 3
-"""The lowest feature level at which a stopping cache node passes its keys to another node."""
+# The levels up to SERVED_LEVEL_MIN select the rules with which a state machine replays an old log.
 QUEUES_LEVEL: Final = 3
 """The feature level that adds attempt counts, fencing tokens, and the time and cause of
 dead-lettering. Snapshots below this level cannot store them.
 """
-RESTORED_LEVEL: Final = 3
-"""The minimum feature level of a Raft group that is restored from a backup.
 
-Below this feature level, a queue partition does not store fencing tokens. A restored partition must
-store them even if its backup has a lower feature level. The old cluster may have been upgraded
-after the backup was taken, and its partitions may then have issued fencing tokens.
-"""
-CHECKED_CURSORS_LEVEL: Final = 3
-"""The feature level from which the pagination cursors of lock listings are checksummed.
-
-Below it, a cursor is a plain lock name, because a node of an older release may serve the next page.
-"""
-MISSING_REPLICAS_LEVEL: Final = 3
-"""The lowest feature level at which queue nodes report their partitions' missing replicas."""
-MEMBERSHIP_LEVEL: Final = 3
-"""The lowest feature level at which nodes support membership changes at run time."""
-
-CACHE_WATCH_LEVEL: Final = 4
-"""The lowest feature level at which a cache node supports watches on keys, and request ids."""
 PAYLOAD_FILES_LEVEL: Final = 4
 """The feature level from which payloads are stored in files. It also changes these rules:
 
@@ -58,10 +39,6 @@ PAYLOAD_FILES_LEVEL: Final = 4
 * A purge, redrive or drop proceeds in sequence order, instead of in order of arrival.
 * A new lease's receipt number is the secret of its receive command, instead of the delivery count.
 """
-TLS_LEVEL: Final = 4
-"""The feature level of the first release with TLS. TLS also works if `featureLevelMax` is lower."""
-VIEWER_LEVEL: Final = 4
-"""The feature level of the first release whose nodes support viewers, `allow` and `until`."""
 
 TIMERS_LEVEL: Final = 5
 """The lowest feature level at which delays follow the wall clock, and a leader change does not
@@ -75,35 +52,16 @@ RETRY_REASONS_LEVEL: Final = 5
 """The lowest feature level at which a message that is retried keeps the reason of its last failure,
 and failures keep their reports.
 """
-QUEUE_FENCE_LEVEL: Final = 5
-"""The lowest feature level at which queue nodes delete the empty queues of Celery's workers."""
 HOLDERS_LEVEL: Final = 5
 """The lowest feature level at which a force-release can name its holders, a keepalive reports
 force-released locks, a session records its client's process, and a wait can be a campaign.
 """
-FLOW_CONTROL_LEVEL: Final = 5
-"""The lowest feature level with queue limits, fair queues and unique messages."""
-PAIR_LEVEL: Final = 5
-"""The lowest feature level at which the lock nodes record the roles of a Redis pair."""
 
 INSTALLATION_LEVEL: Final = 6
 """The lowest feature level at which the metadata has an installation id and records deleted queues,
 a queue's messages are deleted only with such a record, and an unused partition takes its first
 sequence number from the clock.
 """
-FULL_DISK_LEVEL: Final = 6
-"""The lowest feature level at which a group leaves a replica with a nearly full disk behind."""
-
-MANAGED_LEVEL: Final = 6
-"""The lowest feature level at which a queue keeps the settings that a DSSQueue declares."""
-MANY_TOKENS_LEVEL: Final = 6
-"""The lowest feature level whose nodes accept a list of more than 100 tokens or 64 KiB."""
-
-LINK_WINDOWS_LEVEL: Final = 6
-"""The lowest feature level whose nodes know link windows, fragments and compact heartbeats."""
-
-CACHE_LEASES_LEVEL: Final = 6
-"""The lowest feature level at which the metadata records each cache node's lease length."""
 
 KEY_CONTROL_LEVEL: Final = 6
 """The lowest feature level with refunds of tokens, equal shares of a rate, timed pauses, settings

@@ -8,6 +8,7 @@ Where a change has two modules, the first decides without I/O, and the second ac
 * Shared: `context.py` has the inputs of all steps, and `view.py` what DSSQueues and DSSUsers see.
 * Versions and size: `stages.py` combines `upgrade.py`, `trial.py` and `scaling.py`. Start reading
   here. `layout.py` checks a new cluster against the data on existing volumes.
+* `support.py` refuses a cluster that is too old for this operator.
 * Restarts: `rollout.py` and `roller.py`. `inplace.py` applies what needs no restart.
 * Lost disks: `replacement.py` and `replacer.py`. `healing.py` replaces the volume.
 * Moves between machines: `moves.py` and `mover.py`, with the machines' state from `machines.py`.

@@ -115,10 +115,8 @@ class _CompactMessage(msgspec.Struct, array_like=True, gc=False):
     key: str | None
     tries: int
     token: int
-    more: tuple[bytes, ...]
-    """The bodies of further messages that are packed into this entry. Each is a first delivery, and
-    their sequence numbers and fencing tokens count up from this message's.
-    """
+    more: tuple[()]
+    """Always empty. It keeps the positions of the later fields."""
     secret: int = 0
     """The last part of the receipt. If it is 0, the delivery count takes its place."""
     on_disk: None = None
@@ -145,9 +143,6 @@ def messages_of(response: dict[str, Any]) -> list[Message]:
         if each.partition != partition:
             partition, prefix = each.partition, f"{each.partition}-"
         one = each.message
-        if one.more:
-            messages += _expand_batch(prefix, one)
-            continue
         name, deliveries = f"{prefix}{one.sequence}", one.deliveries
         if (one.secret or deliveries) != number:
             number = one.secret or deliveries
@@ -169,15 +164,6 @@ def messages_of(response: dict[str, Any]) -> list[Message]:
             )
         )
     return messages
-
-
-def _expand_batch(prefix: str, first: _CompactMessage) -> list[Message]:
-    return [
-        Message(id=name, body=body, body_bytes=data, receipt=f"{name}-1", token=first.token + at)
-        for at, raw in enumerate((first.body, *first.more))
-        for name in [f"{prefix}{first.sequence + at}"]
-        for body, data in [(None, raw) if first.is_bytes else _json_body(raw)]
-    ]
 
 
 def peeked_of(found: dict[str, Any]) -> PeekedMessage:

@@ -65,7 +65,7 @@ class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     backup: str = ""
     """The name of the backup that the node is prepared to restore, or "" if there is none."""
     partitions: int = 0
-    """The number of partitions in a queue node's backup. Releases up to 0.2.0 do not report it."""
+    """The number of partitions in a queue node's backup."""
 
 
 STATUS: Final = Method[bytes, BootstrapStatus]("found.status", CALL_TIMEOUT_MS)

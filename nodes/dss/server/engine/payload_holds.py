@@ -34,8 +34,8 @@ class Hold(msgspec.Struct):
 class Holds:
     """The holds on one partition. A file that overlaps a hold is neither deleted nor compacted.
 
-    A backup of an older release has the id "". Such backups share a hold if their ranges end at the
-    same number, so the progress of one must not shrink that hold.
+    A request without a backup id has the id "". Such requests share a hold if their ranges end at
+    the same number, so the progress of one must not shrink that hold.
     """
 
     def __init__(self) -> None:

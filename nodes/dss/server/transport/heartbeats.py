@@ -255,4 +255,4 @@ class Heartbeats:
         self._silence.pop(node_id, None)
         self._sent_s.pop(node_id, None)
         if up and self._timer.is_running:
-            self.send([node_id])  # A peer of 0.2.0 notices silence only after a first heartbeat.
+            self.send([node_id])

@@ -166,18 +166,6 @@ def test_node_without_near_cache_support__reads_go_to_the_node(
     run_with_near_cache(tmp_path, scenario)
 
 
-def test_older_cache_node_in_the_cluster__nothing_is_cached_locally(tmp_path: Path) -> None:
-    async def scenario(made: Cluster, near: Client, other: Client) -> None:
-        made.nodes["cache-1"].service.older_nodes["cache-2"] = None
-        await other.cache.set("k", "v")
-        for _ in range(20):
-            assert await near.cache.get("k") == "v"
-        assert near.cache.near is not None
-        assert near.cache.near.find("k") is None
-
-    run_with_near_cache(tmp_path, scenario)
-
-
 def test_closed_client__no_write_waits_for_it(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         await other.cache.set("k", "v")

@@ -3,13 +3,12 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-import aiohttp
 import pytest
 from aiohttp import web
 
 from dss.client import Client, Closed, Indeterminate, Invalid, Unavailable, connect
 from dss.client.clock import clock_s
-from dss.client.errors import describe_error, error_of, unreachable
+from dss.client.errors import error_of, unreachable
 from dss.client.queues.queue import Queue
 from dss.client.transport import channel as channel_module
 from dss.client.transport.channel import Channel
@@ -188,11 +187,3 @@ def test_unreachable__advises_dss_up_only_for_a_local_cluster_that_never_respond
     message = unreachable("lock", {url: "refused"}, reached_before=reached_before).message
     assert advice in message
     assert ("dss up" in message) == (advice == "dss up")
-
-
-def test_aiohttp_without_a_class_for_dns_errors__reason_is_still_given(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.delattr(aiohttp, "ClientConnectorDNSError", raising=False)
-    error = aiohttp.ClientConnectorError(None, ConnectionRefusedError(111, "Connect call failed"))
-    assert describe_error(error) == "connection refused"

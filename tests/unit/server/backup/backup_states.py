@@ -1,6 +1,6 @@
 """Sample state machines for the backup tests."""
 
-from dss.base.levels import BACKUP_MARKS_LEVEL
+from dss.base.levels import BACKUP_MARKS_LEVEL, SERVED_LEVEL_MIN
 from dss.server.core.locks.commands import Acquire, SessionCreate
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.metadata.commands import Partition, PutQueue, RegisterNode, Replica, SetTable
@@ -49,7 +49,7 @@ class Marks:
 class States:
     """A small cluster's state: one partition with a leased message, and a lock with a waiter."""
 
-    def __init__(self, level: int = 3) -> None:
+    def __init__(self, level: int = SERVED_LEVEL_MIN) -> None:
         self.machines = {0: MetaMachine(), 1: LockMachine(), 16: QueueMachine(0)}
         self.marks = Marks(self.machines)
         table = SetTable(0, (Partition((Replica("old", "disk"),)),))
@@ -72,7 +72,7 @@ class States:
 
 
 class SpilledStates(States):
-    """A cluster at feature level 4 with six spilled messages and a buffered one.
+    """A cluster with six spilled messages and a buffered one.
 
     Attributes:
         spilled: the payloads in the partition's files.
@@ -80,7 +80,7 @@ class SpilledStates(States):
     """
 
     def __init__(self) -> None:
-        super().__init__(level=4)
+        super().__init__()
         self.partition = self.machines[16]
         self.partition.apply(3, LOG_MS, [Send("q", 3, (Message(b"more"),) * 3)])
         self.spilled = self.partition.payloads.copy()

@@ -1,6 +1,5 @@
 """Backups in a folder and on a real S3 server: written, checked, pruned."""
 
-import json
 import secrets
 
 import pytest
@@ -73,7 +72,7 @@ def test_spilled_payloads__are_copied_and_a_damaged_file_is_named(location):
     states, sizes = SpilledStates(), []
     made = create_backup(location, "a", states, progress=sizes.append)
     folder = location.child(made.name)
-    assert (verify(folder), made.messages, made.feature_level) == (made, 7, 4)
+    assert (verify(folder), made.messages, made.feature_level) == (made, 7, 7)
     assert (_payloads_in(folder), len(made.parts[0].payloads)) == (states.spilled, 3)
     assert sum(sizes) == made.size == sum(map(len, map(folder.read, (f.file for f in made.files))))
     file = made.parts[0].payloads[0].file
@@ -139,15 +138,6 @@ def test_retention__deletes_payload_files_and_does_not_count_a_backup_that_lacks
     assert prune(location, newest, 2).deleted == [old.name]
     assert location.child(old.name).file_sizes() == {}
     assert verify(location.child(kept.name)) == kept
-
-
-def test_manifest_below_level_4__has_only_the_fields_that_earlier_releases_wrote(tmp_path):
-    made = create_backup(Folder(tmp_path), "a", States())
-    file = json.loads((tmp_path / made.name / MANIFEST_NAME).read_bytes())
-    assert file["format_version"] == 1
-    assert {tuple(part) for part in file["backup"]["parts"]} == {
-        ("group", "index", "log_ms", "size", "sha256")
-    }
 
 
 @pytest.mark.parametrize("name", ["../1.pay", "/1.pay", "1.pay\n", MANIFEST_NAME])
@@ -246,6 +236,7 @@ def test_read_back_differs__the_backup_fails_and_leaves_nothing(tmp_path, monkey
 def test_no_partition_table__is_a_backup_only_without_queue_nodes(tmp_path):
     states = States()
     states.machines[0] = MetaMachine()
+    states.machines[0].set_level(0, 0, states.machines[1].level)
     with pytest.raises(Unavailable, match="no partitions yet"):
         create_backup(Folder(tmp_path), "a", states)
     assert create_backup(Folder(tmp_path), "a", states, has_queues=False).partitions == 0

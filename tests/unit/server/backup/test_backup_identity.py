@@ -41,9 +41,7 @@ def test_web_identity__backs_up_and_reads_back_with_one_exchange_each(aws, capsy
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize("level", [1, 2, 5])
-def test_one_queue__is_read_from_s3_with_its_lease_ended(level, monkeypatch, capsys):
-    monkeypatch.setattr("dss.cli.backup.commands.StateFetcher", lambda *_: Cluster(level))
+def test_one_queue__is_read_from_s3_with_its_lease_ended(capsys):
     assert dss(["backup", "--to", URL, "--json"]) == 0
     folder = open_location(json.loads(capsys.readouterr().out)["location"], os.environ)
     items = [saved.item for saved in SavedQueue(folder, "q")]

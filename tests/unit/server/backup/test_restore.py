@@ -52,7 +52,7 @@ def restore(where: str) -> int:
     return main(["restore", "--from", where, "--node"])
 
 
-@pytest.mark.parametrize("level", [1, 2, 3])
+@pytest.mark.parametrize("level", [1, 3, 7])
 def test_first_states__no_nodes_sessions_or_leases_and_numbers_above_the_floor(level):
     meta, locks, queue = (
         machine_from(group, b"".join(initial_state(old, LOG_MS, Origin("b", FLOOR))[0]))
@@ -141,7 +141,7 @@ def payload_files(source):
     return [each.file for each in read_manifest(source).parts[0].payloads]
 
 
-def test_first_state_at_level_4__still_needs_the_same_spilled_payloads():
+def test_first_state__still_needs_the_same_spilled_payloads():
     pieces, level = initial_state(SpilledStates().partition, LOG_MS, Origin("b", FLOOR))
     queue = machine_from(16, b"".join(pieces))
     assert (level, queue.live_payloads().sequences(0, FLOOR)) == (7, [1, 2, 3, 4, 5, 6])
@@ -206,7 +206,7 @@ def test_interrupted_restore__resumes_and_copies_only_missing_or_damaged_files(
 @pytest.mark.parametrize("durable", range(7))
 def test_power_fails_during_bootstrap__both_groups_or_none(source, data_dir, durable):
     write_seed(source, load_node_config(os.environ))
-    members = Configuration((Member("lock-1", "disk"),), feature_level=3)
+    members = Configuration((Member("lock-1", "disk"),), feature_level=7)
     files, snapshots = SimFiles(random.Random(1)), SnapshotStore(SimFiles(random.Random(2)))
     wal, _ = Wal.open(files, segment_bytes=65_536)
     records = []

@@ -1,11 +1,13 @@
 """The logs and snapshots of every release give the results and the state that they gave in it."""
 
 import pytest
-from stored_replay import MACHINES, check_follower, check_replay
+from stored_replay import MACHINES, check_follower, check_replay, machine_at
 
 from dss.base.levels import FEATURE_LEVEL, SERVED_LEVEL_MIN
+from dss.server.core.metadata.commands import Origin
+from dss.server.core.restoring import initial_state
 from tools.stored_logs.cases import CASES
-from tools.stored_logs.model import load, modules_with
+from tools.stored_logs.model import load, lowered, modules_with
 
 every_level = pytest.mark.parametrize("level", range(1, FEATURE_LEVEL + 1))
 
@@ -50,3 +52,25 @@ def test_snapshot_below_the_served_level__is_never_written(kind):
     machine.set_level(1, 0, SERVED_LEVEL_MIN - 1)
     with pytest.raises(AssertionError, match="feature level 6"):
         machine.snapshot()
+
+
+@every_level
+def test_snapshot_in_a_backup__is_restored_at_a_served_level_with_every_message(level):
+    for log in load(level):
+        with lowered(log.limits):
+            old = machine_at(log, len(log.steps))
+            before = messages_of(old) if log.kind == "queues" else None
+            pieces, restored_level = initial_state(old, log.steps[-1].log_ms, Origin("b", 2**51))
+            new = MACHINES[log.kind]()
+            new.restore(b"".join(pieces))
+            assert new.level == restored_level == max(level, SERVED_LEVEL_MIN), log.name
+            assert before is None or messages_of(new) == before, log.name
+
+
+def messages_of(machine):
+    queues = map(machine.queue, machine.queues())
+    records = [
+        record for each in queues for record in (*each.messages.records(), *each.dead.records())
+    ]
+    sequences = sorted(record.sequence for record in records)
+    return dict(zip(sequences, machine.payloads.get(sequences), strict=True))

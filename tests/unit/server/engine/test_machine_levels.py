@@ -1,4 +1,4 @@
-"""Every machine snapshots its feature level, and keeps its old format at the base level."""
+"""Every machine snapshots its feature level."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -48,33 +48,17 @@ def test_new_machine__is_at_the_base_level(kind: str) -> None:
 
 def test_snapshot_after_a_raise__restores_the_level(kind: str) -> None:
     machine = used(kind)
-    machine.set_level(2, 6, 2)
+    machine.set_level(2, 6, levels.SERVED_LEVEL_MIN)
     copy = MAKERS[kind]()
     copy.restore(machine.snapshot())
-    assert copy.level == 2
+    assert copy.level == levels.SERVED_LEVEL_MIN
     assert copy.snapshot() == machine.snapshot()
     copy.check_invariants()
 
 
-def test_snapshot_of_the_base_level_into_a_raised_machine__falls_back(kind: str) -> None:
-    raised = used(kind)
-    raised.set_level(2, 6, 2)
-    raised.restore(used(kind).snapshot())
-    assert raised.level == levels.BASE_LEVEL
-    assert raised.snapshot() == used(kind).snapshot()
-
-
-def test_snapshot_at_the_base_level__is_what_releases_without_levels_read() -> None:
-    locks = msgspec.msgpack.decode(used("locks").snapshot())
-    assert (locks[0], len(locks)) == (2, 10)
-    queue = msgspec.msgpack.decode(used("queue").snapshot())
-    assert (queue[0], len(queue)) == (1, 3)
-    assert "level" not in msgspec.msgpack.decode(used("meta").snapshot())
-
-
 def test_lock_snapshot_of_a_newer_version__is_refused_and_says_so() -> None:
     machine = used("locks")
-    machine.set_level(2, 6, 2)
+    machine.set_level(2, 6, levels.SERVED_LEVEL_MIN)
     rows = msgspec.msgpack.decode(machine.snapshot())
     rows[0] += 1
     before = machine.snapshot()

@@ -9,6 +9,7 @@ import pytest
 from snapshotter_loop import ALONE, GROUP, Loop
 
 from dss.base import limits
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.common import internal_limits
 from dss.server.core.locks.commands import LOG_CODEC, Acquire, SessionCreate
 from dss.server.core.locks.machine import LockMachine
@@ -26,11 +27,20 @@ from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.leadership import Leadership
+from dss.server.core.raft.membership import encode_level
 from dss.server.core.raft.messages import Configuration, Member, SnapshotChunk
 from dss.server.engine.snapshotter import SNAPSHOT_INLINE_ROWS
 from dss.server.storage.wal import Wal
 
 TWO = Configuration((Member("a", "inc"), Member("b", "inc")))
+RAISED = msgspec.structs.replace(TWO, feature_level=SERVED_LEVEL_MIN)
+RAISE = msg.Entry(1, 1, msg.LEVEL, 0, encode_level(SERVED_LEVEL_MIN))
+"""The first entry of a log."""
+
+
+def raised(machine):
+    machine.set_level(0, 0, SERVED_LEVEL_MIN)
+    return machine
 
 
 def take(loop: Loop) -> None:
@@ -128,13 +138,12 @@ def test_small_state__is_encoded_inline_and_nothing_waits() -> None:
 def test_leaders_snapshot_arrives_during_encoding__the_local_one_is_dropped() -> None:
     loop = Loop(TWO)
     assert loop.group.raft.role == "follower"
-    leader = LockMachine()
+    leader = raised(LockMachine())
     leader.apply(1, 1, [SessionCreate(session=f"s{at}", name="", ttl_ms=1_000) for at in range(9)])
     for at in range(SNAPSHOT_INLINE_ROWS + 1):
         command = SessionCreate(session=f"old{at}", name="", ttl_ms=60_000)
         loop.machine.apply(at, 1, [command])
-    entry = msg.Entry(1, 1, msg.NOOP, 0, b"")
-    loop.engine.receive("b", "inc", [msg.AppendRequest(GROUP, 1, 0, 0, 1, (entry,))])
+    loop.engine.receive("b", "inc", [msg.AppendRequest(GROUP, 1, 0, 0, 1, (RAISE,))])
     loop.run()
     assert loop.group.applied_index == 1
     take(loop)
@@ -144,7 +153,7 @@ def test_leaders_snapshot_arrives_during_encoding__the_local_one_is_dropped() ->
     loop.run()
     assert loop.group.to_apply
     data = leader.snapshot()
-    chunk = SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), 0, data)
+    chunk = SnapshotChunk(GROUP, 1, 9, 1, 5, RAISED, len(data), 0, data)
     loop.engine.receive("b", "inc", [chunk])
     loop.run_offloaded(1)
     loop.run()
@@ -164,14 +173,14 @@ def test_leaders_snapshot_arrives_during_encoding__the_local_one_is_dropped() ->
 def chunks_of(data: bytes, checksum: int, *offsets: int) -> list[SnapshotChunk]:
     size = len(data) // 2
     return [
-        SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), at, data[at : at + size], checksum)
+        SnapshotChunk(GROUP, 1, 9, 1, 5, RAISED, len(data), at, data[at : at + size], checksum)
         for at in offsets
     ]
 
 
 def test_other_encoding_of_the_same_snapshot__restarts_the_transfer() -> None:
     loop = Loop(TWO)
-    first, second = b"x" * 1_000, LockMachine()
+    first, second = b"x" * 1_000, raised(LockMachine())
     second.apply(1, 1, [SessionCreate(session="s" * 9, name="n" * 500, ttl_ms=1_000)])
     data = second.snapshot()
     data += bytes(len(data) % 2)
@@ -230,12 +239,12 @@ def test_snapshot_has_arrived__a_thread_prepares_it_while_the_node_keeps_running
     pieces: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = Loop(TWO)
-    leader = LockMachine()
+    leader = raised(LockMachine())
     leader.apply(1, 1, [SessionCreate(session=f"s{at}", name="", ttl_ms=1_000) for at in range(8)])
     data = leader.snapshot()
     cut = 0 if pieces == 1 else 50
     chunks = [
-        SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), at, part)
+        SnapshotChunk(GROUP, 1, 9, 1, 5, RAISED, len(data), at, part)
         for at, part in ((0, data[:cut]), (cut, data[cut:]))
         if part
     ]
@@ -278,8 +287,8 @@ def test_snapshot_has_arrived__a_thread_prepares_it_while_the_node_keeps_running
 
 def test_prepared_snapshot_is_rejected__the_next_one_is_installed() -> None:
     loop = Loop(TWO)
-    data = LockMachine().snapshot()
-    loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), 0, data)])
+    data = raised(LockMachine()).snapshot()
+    loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 1, 9, 1, 5, RAISED, len(data), 0, data)])
     # The next leader's heartbeat arrives first, so the chunk belongs to an old term.
     loop.engine.receive("b", "inc", [msg.Heartbeat(GROUP, 2, 0, 1)])
     loop.run()
@@ -287,7 +296,7 @@ def test_prepared_snapshot_is_rejected__the_next_one_is_installed() -> None:
     loop.run()
     assert loop.group.applied_index == 0
     assert loop.group.incoming is None, "what was made ready is not kept"
-    loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 2, 12, 2, 5, TWO, len(data), 0, data)])
+    loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 2, 12, 2, 5, RAISED, len(data), 0, data)])
     loop.run_offloaded(-1)
     loop.run()
     assert loop.group.applied_index == 12
@@ -296,12 +305,12 @@ def test_prepared_snapshot_is_rejected__the_next_one_is_installed() -> None:
 
 def test_duplicate_chunk_while_a_thread_has_the_file__does_not_restart_the_transfer() -> None:
     loop = Loop(TWO)
-    leader = LockMachine()
+    leader = raised(LockMachine())
     leader.apply(1, 1, [SessionCreate(session=f"s{at}", name="", ttl_ms=1_000) for at in range(8)])
     data = leader.snapshot()
     third = len(data) // 3
     first, second, last = [
-        SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), at, data[at:end])
+        SnapshotChunk(GROUP, 1, 9, 1, 5, RAISED, len(data), at, data[at:end])
         for at, end in ((0, third), (third, 2 * third), (2 * third, len(data)))
     ]
     for chunk in (first, second):
@@ -331,8 +340,8 @@ def test_last_chunk_without_the_earlier_ones__the_response_requests_offset_zero(
 
 def test_node_crashes_while_a_snapshot_is_prepared__it_restarts_from_its_old_state() -> None:
     loop = Loop(TWO)
-    data = LockMachine().snapshot()
-    loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 1, 9, 1, 5, TWO, len(data), 0, data)])
+    data = raised(LockMachine()).snapshot()
+    loop.engine.receive("b", "inc", [SnapshotChunk(GROUP, 1, 9, 1, 5, RAISED, len(data), 0, data)])
     work, _ = loop.offloaded[0]
     work()  # The file is complete, but the WAL has no record of it.
     loop.run()
@@ -352,8 +361,8 @@ def test_prepared_state__the_machine_is_unchanged_until_the_swap(
             machine.apply(1, 1, [Configure(name, 1, 1, QueueSettings())])
 
     other = type(machine)() if isinstance(machine, LockMachine) else QueueMachine(3)
-    fill(machine, "one")
-    fill(other, "two")
+    fill(raised(machine), "one")
+    fill(raised(other), "two")
     old, new = machine.snapshot(), other.snapshot()
     replace = machine.prepare(new)
     assert machine.snapshot() == old
@@ -418,6 +427,8 @@ def test_nodes_that_apply_in_different_steps__take_the_same_snapshots(seed: int)
 
 
 def entry_of(index: int) -> msg.Entry:
+    if index == 1:
+        return RAISE
     command = SessionCreate(session=f"{index:032x}", name="", ttl_ms=60_000)
     payload = join_items(1, [LOG_CODEC.encode_item(0, command)])
     return msg.Entry(index, 1, msg.COMMAND, index, payload)
@@ -425,15 +436,12 @@ def entry_of(index: int) -> msg.Entry:
 
 def test_few_large_entries__do_not_wait_for_an_aligned_index() -> None:
     loop = Loop(TWO, align=8, snapshot_every_bytes=1_000)
-    for index in range(1, 4):
+    followed(loop, 1, RAISE)
+    for index in range(2, 5):
         command = SessionCreate(session=f"{index:032x}", name="n" * 128, ttl_ms=60_000)
         items = [LOG_CODEC.encode_item(0, command)] * 5
         entry = msg.Entry(index, 1, msg.COMMAND, index, join_items(len(items), items))
-        previous = int(index > 1)
-        loop.engine.receive(
-            "b", "inc", [msg.AppendRequest(GROUP, 1, index - 1, previous, index, (entry,))]
-        )
-        loop.run()
+        followed(loop, index, entry)
     assert loop.offloaded, "the byte threshold is exceeded by over a quarter"
 
 

@@ -767,9 +767,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key's later message always has a higher token. It is 0 below feature level 3.
     """
     more: tuple[bytes, ...] = ()
-    """Only a node of an older release sets this: the bodies of further messages. Their sequence
-    numbers and fencing tokens count up from this message's, and their other fields are the same.
-    """
+    """Always empty. It keeps the positions of the later fields in the encoded array."""
     secret: int = 0
     """The random number in this delivery's receipt, or 0 if the receipt has none."""
     on_disk: OnDisk | None = None
@@ -783,16 +781,6 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def receipt_number(self) -> int:
         """The last part of this delivery's receipt. See receipts.py."""
         return self.secret or self.deliveries
-
-    def expand(self) -> list[Delivered]:
-        """Return a separate `Delivered` for this message and for each body in `more`."""
-        return [
-            Delivered(
-                self.sequence + at, self.deliveries, body, self.base64, self.headers, self.key,
-                self.tries, self.token + at,
-            )
-            for at, body in enumerate((self.body, *self.more))
-        ]  # fmt: skip
 
 
 class Settled(msgspec.Struct, frozen=True, gc=False):

@@ -214,7 +214,7 @@ class MetadataService:
         since = WATCH.request.decode(body)
         self._respond_to_watcher(peer.node_id, b"")
         machine = self._machine()
-        if machine is not None and machine.version > since:
+        if machine is not None and _has_news(machine, since):
             reply(200, self._state(machine))
             return
         timer = asyncio.get_running_loop().call_later(
@@ -240,7 +240,7 @@ class MetadataService:
         if machine.installation is not None:
             self._notify_installation(machine.installation.id)
         for node_id, watcher in list(self._watchers.items()):
-            if machine.version > watcher.since:
+            if _has_news(machine, watcher.since):
                 self._respond_to_watcher(node_id, self._state(machine))
         self._transport.learn(with_discovered(self._config, machine.members.values()).peers)
         self._make_table()
@@ -459,3 +459,8 @@ def make_table(members: dict[str, Member], nodes: list[str], config: NodeConfig)
             for row in rows
         ),
     )
+
+
+def _has_news(machine: MetaMachine, since: int) -> bool:
+    """Return True if a watcher lacks this state. One of an old level cannot be encoded."""
+    return machine.version > since and machine.level >= SERVED_LEVEL_MIN

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.api.locks import events as events_module
 from dss.server.core.locks.commands import Acquire, Break, Release, SessionCreate
 from dss.server.core.locks.machine import LockMachine
@@ -240,6 +241,7 @@ def test_snapshot_installed__watchers_are_notified_of_ended_sessions():
     events.watch(sink, sid(1))
     events.watch(sink, sid(2))
     other = LockMachine()
+    other.set_level(0, 0, SERVED_LEVEL_MIN)
     other.apply(1, 0, [SessionCreate(1_000, "", sid(2))])
     consensus.lock_machine.restore(other.snapshot())
     events.applied()

@@ -272,7 +272,7 @@ def test_size(given: Any, size: int) -> None:
     assert size_of(given) == size
 
 
-@pytest.mark.parametrize("given", ["", "much", "16 TB", "-1 MB", -5, 1, True, 1.5, [1]])
+@pytest.mark.parametrize("given", ["", "much", "16 bananas", "-1 MB", -5, 1, True, 1.5, [1]])
 def test_no_size__invalid_with_an_example(given: Any) -> None:
     with pytest.raises(Invalid, match="16 MB"):
         connect("http://127.0.0.1:9", near_cache=given)

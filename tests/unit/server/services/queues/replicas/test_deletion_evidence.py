@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from dss.base.levels import INSTALLATION_LEVEL
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.metadata import commands
 from dss.server.core.metadata.commands import DeleteQueue, PutQueue, RegisterNode
 from dss.server.core.metadata.machine import MetaMachine
@@ -19,7 +19,7 @@ class History:
     def __init__(self, seed):
         self.rng, self.meta, self.partition = random.Random(seed), MetaMachine(), QueueMachine(0)
         for machine in (self.meta, self.partition):
-            machine.set_level(0, 0, INSTALLATION_LEVEL)
+            machine.set_level(0, 0, SERVED_LEVEL_MIN)
         self.snapshots, self.deleted = [self.meta.snapshot()], set()
 
     def change(self, kinds=(PutQueue, DeleteQueue)):
