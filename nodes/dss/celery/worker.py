@@ -38,6 +38,7 @@ from dss.celery.time_limits import WaitClock
 from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client_common.processes.janitor import Janitor, RunningTasks
 from dss.client_common.processes.linux import can_mark, marking
+lazy from dss.celery.starts import Guard  # It needs the backend, which imports this module.
 
 CHILDREN_MAX: Final = 4_096
 """The most prefork children whose time limits are extended. It sizes the shared memory."""
@@ -148,8 +149,6 @@ class _Worker:
     """Runs the tasks of a worker's pool as waiters, and ends their waits at shutdown."""
 
     def __init__(self, consumer: Any) -> None:
-        from dss.celery.starts import Guard  # It depends on the backend, which imports this module.
-
         self._app = consumer.app
         self._pool = pool = consumer.pool
         self._stopped = False

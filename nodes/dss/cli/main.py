@@ -41,6 +41,7 @@ from dss.cli.queues.parser import add_queue
 from dss.cli.queues.task_parser import add_task
 from dss.cli.queues.worker_parser import add_worker
 from dss.cli.recovery.parser import add_recover
+lazy from dss.cli.common.http import CliError, Problem
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -98,8 +99,6 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
         _redirect_to_devnull(sys.stdout)
         return EXIT_FAILED
     except Exception as error:
-        from dss.cli.common.http import CliError, Problem
-
         if isinstance(error, OSError) and not _is_writable(sys.stdout):  # such as a full disk
             _redirect_to_devnull(sys.stdout)
             message = f"cannot write to standard output: {error.strerror}"

@@ -9,7 +9,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
@@ -43,9 +43,7 @@ from dss.django.outages import handle_outage, may_ignore_outage, raises_outage
 from dss.django.raw_redis import CACHE_ATTRIBUTES, is_lock_key, missing_attribute, remember_lock
 from dss.django.scrubbing import scrub_methods
 from dss.django.signing import MISSING, Codec, is_counter
-
-if TYPE_CHECKING:
-    from dss.django.locks import Lock
+lazy from dss.django.locks import Lock  # It imports redis-py, which is slow to load.
 
 _FAIL_FAST_OPTIONS: Final = ("cache_wait", "cache_on_error")
 """The arguments of `connect` that make a cache call give up, instead of waiting, while a failed
@@ -470,8 +468,6 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
         `dss_until_commit` overrides the option `dss_lock_until_commit` for this lock.
         """
-        from dss.django.locks import Lock  # It imports redis-py, which is slow to load.
-
         made = self.make_key(key, version=version)
         remember_lock(made)
         name = self._lock_name(made)

@@ -25,7 +25,7 @@ _COPIED: Final = "copied"
 _DELETED: Final = "deleted"
 _SKIPPED: Final = "skipped"
 _LEFT: Final = "left"
-_FOREIGN: Final = object()
+_FOREIGN: Final = sentinel("_FOREIGN")
 """Stands for data that is not provably a session of this application, and is never changed."""
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """The form of a session id before Flask-Session 0.6."""

@@ -10,6 +10,7 @@ from hashlib import sha256
 from io import FileIO
 from pathlib import Path
 from typing import Any, Final
+lazy import fcntl  # Windows does not have this module.
 
 from dss.base.errors import ConfigProblem, Invalid
 from dss.cli.common.output import Output
@@ -65,8 +66,6 @@ def _add_to_file(path: Path, entry: dict[str, Any]) -> None:
             path.touch()
         with FileIO(path, "r+") as file:
             if sys.platform != "win32":
-                import fcntl
-
                 fcntl.flock(file, fcntl.LOCK_EX)  # or a concurrent command would drop this entry
             text, entries = file.read(SETTING_FILE_BYTES_MAX + 1).decode("utf-8-sig"), []
             if text.strip() and not is_empty_list(text):

@@ -54,6 +54,9 @@ from dss.server.transport.heartbeats import DiskSample, Heartbeats
 from dss.server.transport.links import Links
 from dss.server.transport.ports import CacheList
 from dss.server.transport.tls import Tls
+lazy from dss.server.node.cache_role import CacheRole
+lazy from dss.server.node.lock_role import LockRole
+lazy from dss.server.node.queue_role import QueueRole
 
 if TYPE_CHECKING:
     from dss.server.api.http_server.shared_port import RequestHandler
@@ -64,15 +67,9 @@ log = logging.getLogger("dss.node")
 def _build_role(context: RoleContext) -> Role:
     """Build the configured role. The other roles are not imported, which saves memory."""
     if context.config.role == "lock":
-        from dss.server.node.lock_role import LockRole
-
         return LockRole(context)
     if context.config.role == "queue":
-        from dss.server.node.queue_role import QueueRole
-
         return QueueRole(context)
-    from dss.server.node.cache_role import CacheRole
-
     return CacheRole(context)
 
 
