@@ -48,7 +48,7 @@ groups:
       description: Requests to a Raft group without a leader get 503. The lock nodes have one group for the metadata and one for the locks, and the queue nodes have one per partition.
       runbook: docs/reference/runbook.md#dssnoleader
   - alert: DssElectionsOften
-    expr: max by (job) (sum by (job, group) (increase(dss_raft_unplanned_elections_total[5m]))) > 5 or max by (job) (changes(dss_raft_term[5m])) > 5 unless on (job) dss_raft_unplanned_elections_total unless on (job) process_start_time_seconds > time() - 600
+    expr: max by (job) (sum by (job, group) (increase(dss_raft_unplanned_elections_total[5m]))) > 5
     for: 1m
     labels:
       severity: warning
@@ -273,7 +273,7 @@ groups:
       description: Within the last hour, a cache node found that acknowledged writes are missing. Users may be logged out, task results and chords may be lost, and revoked tasks may run.
       runbook: docs/reference/runbook.md#dssstoredatalost
   - alert: DssDiskReplaced
-    expr: sum by (job) (increase(dss_raft_replaced_disk_responses_total[5m]) or increase(dss_raft_mismatched_incarnations_total[5m])) > 0
+    expr: sum by (job) (increase(dss_raft_replaced_disk_responses_total[5m])) > 0
     for: 0s
     labels:
       severity: critical

@@ -34,7 +34,7 @@ _URL_FIELDS: Final = {"transport", "hostname", "port", "userid", "password", "vi
 _URL_FORM: Final = "dss://[:TOKEN@]HOST:PORT[/NAMESPACE][?ssl=true], with ; between several nodes"
 _CA_OPTIONS: Final = ("ca_certs", "ssl_ca_certs")
 _LOGIN: Final = re.compile(r"(?<=://)[^:;@]*:[^;]*@")
-"""Matches the `user:token@` of a URL, and captures the user name."""
+"""Matches the `user:token@` of a URL."""
 
 
 @dataclass(frozen=True)

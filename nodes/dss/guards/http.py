@@ -8,13 +8,12 @@ request arrives. Writes that must not interleave need a second check in the data
 import inspect
 import json
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from aiohttp import web
+lazy from aiohttp.typedefs import Handler, Middleware
 
 from dss.guards.tokens import StaleToken
-
-if TYPE_CHECKING:
-    from aiohttp import web
-    from aiohttp.typedefs import Handler, Middleware
 
 TOKEN_HEADER: Final = "DSS-Lock-Token"  # noqa: S105 (a header's name)
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -78,7 +77,6 @@ def aiohttp_guard(check: Check, lock: str | NameOf, *, readers: bool = False) ->
         app = web.Application(middlewares=[aiohttp_guard(MemoryFences().check, "orders")])
         headers = {TOKEN_HEADER: "7"}  # what the client sends
     """
-    from aiohttp import web
 
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:

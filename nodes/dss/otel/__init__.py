@@ -8,12 +8,11 @@ This module can be imported without OpenTelemetry. Calling `instrument` then rai
 """
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from opentelemetry.trace import TracerProvider
 
 from dss.client_common import celery_scheme
-
-if TYPE_CHECKING:
-    from opentelemetry.trace import TracerProvider
 
 __all__ = ["DssInstrumentor", "instrument", "uninstrument"]
 

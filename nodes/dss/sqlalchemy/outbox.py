@@ -3,10 +3,18 @@
 import warnings
 import weakref
 from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, overload
+from typing import Any, overload
 
 from sqlalchemy import Connection, Engine, Table, Transaction, TwoPhaseTransaction
 from sqlalchemy.orm import Session, scoped_session
+
+# Importing these needs greenlet.
+lazy from sqlalchemy.ext.asyncio import (
+    AsyncConnection,
+    AsyncEngine,
+    AsyncSession,
+    async_scoped_session,
+)
 
 from dss.base.errors import Invalid
 from dss.client.checks import Duration
@@ -19,16 +27,8 @@ from dss.client.worker.sending import SendableTask
 from dss.sqlalchemy.databases import database_of, name_of
 from dss.sqlalchemy.unawaited import UnawaitedSends
 
-if TYPE_CHECKING:  # Importing these needs greenlet.
-    from sqlalchemy.ext.asyncio import (
-        AsyncConnection,
-        AsyncEngine,
-        AsyncSession,
-        async_scoped_session,
-    )
-
-type Blocking = "Session | scoped_session[Any] | Connection"
-type Asynchronous = "AsyncSession | async_scoped_session[Any] | AsyncConnection"
+type Blocking = Session | scoped_session[Any] | Connection
+type Asynchronous = AsyncSession | async_scoped_session[Any] | AsyncConnection
 
 
 class Outbox(OutboxBase):

@@ -414,7 +414,7 @@ def test_cache_set__conditions_and_tags(
 ) -> None:
     node = serve({r"PUT /v1/cache(/k|:value)(\?.*)?": (200, {})})
     assert dss(node, "cache", "set", "k", "1", "--tag", "a/b", "--tag", "c") == 0
-    assert node.requests[-1][0] == "PUT /v1/cache:value?key=k&tag=a%2Fb&tag=c"
+    assert node.requests[-1][0] == "PUT /v1/cache/k?tag=a%2Fb&tag=c"
     for version, sent in (("17", ("If-Match", '"17"')), ("0", ("If-None-Match", "*"))):
         assert dss(node, "cache", "set", "k", "1", "--if-version", version) == 0
         assert sent in node.headers.items()

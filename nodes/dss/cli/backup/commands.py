@@ -177,7 +177,6 @@ def restore(args: argparse.Namespace) -> int:
         return 0
     manifest = archive.read_manifest(source)
     _check_complete(manifest, _RESTORE_REMEDY, is_required=args.require_complete)
-    # Imported here because it needs POSIX, and `dss backup` must work on Windows.
     options = UpOptions(
         lock=args.lock,
         queue=args.queue,

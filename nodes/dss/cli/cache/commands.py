@@ -254,11 +254,10 @@ def _node(view: dict[str, Any]) -> str:
 def _value_path(key: str, **parameters: object) -> str:
     """Return the URL path and query for reading or writing a key's value.
 
-    The key normally goes into the path. It goes into the query (`/v1/cache:value?key=`) in two
-    cases. One is a key with an empty, `.` or `..` segment, which URL normalization would alter. The
-    other is a write with tags, because older nodes silently ignore tags if the key is in the path.
+    A key with an empty, `.` or `..` segment goes into the query (`/v1/cache:value?key=`), because
+    URL normalization would alter it in the path.
     """
-    if has_dot_segment(key) or parameters.get("tag"):
+    if has_dot_segment(key):
         return "/v1/cache:value" + query(key=key, **parameters)
     return f"/v1/cache/{segment(key)}" + query(**parameters)
 

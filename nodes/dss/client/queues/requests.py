@@ -185,7 +185,8 @@ class QueueRequests:
         lack task statuses, so a lookup reveals them.
         """
         try:
-            await self.call("task.status", {"id": "0-0", "by": "message"})
+            # This is no message id, so the lookup does not depend on any partition's leader.
+            await self.call("task.status", {"id": "none", "by": "message"})
         except DssError as error:
             if error.code == "feature_level" or isinstance(error, (Indeterminate, *RETRYABLE)):
                 raise

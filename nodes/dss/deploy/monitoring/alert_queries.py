@@ -2,8 +2,6 @@
 
 The queries are written for one cluster. `shared_alerts` adds the cluster's labels to every `by` and
 `on` clause.
-
-Nodes of earlier releases lack some metrics, so a query falls back on the ones that they do export.
 """
 
 from typing import Final
@@ -68,12 +66,8 @@ SERVER_ERRORS: Final = (
     f"{_server_errors('50[04]', '5m')} or {_server_errors('503', '1m', '/v1/.*')}"
 )
 
-_UNPLANNED: Final = "dss_raft_unplanned_elections_total"
 ELECTIONS_OFTEN: Final = (
-    f"max by (job) (sum by (job, group) (increase({_UNPLANNED}[5m]))) > 5 or "
-    # The term also rises with each leadership transfer, so it means nothing soon after a restart.
-    f"max by (job) (changes(dss_raft_term[5m])) > 5 unless on (job) {_UNPLANNED} "
-    "unless on (job) process_start_time_seconds > time() - 600"
+    "max by (job) (sum by (job, group) (increase(dss_raft_unplanned_elections_total[5m]))) > 5"
 )
 
 # Service discovery can lag behind a restarted leader, so ask the followers too.

@@ -511,9 +511,7 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssDiskReplaced",
-        # Earlier releases have only the second counter, which a removed member also raises.
-        expr="sum by (job) (increase(dss_raft_replaced_disk_responses_total[5m]) "
-        "or increase(dss_raft_mismatched_incarnations_total[5m])) > 0",
+        expr="sum by (job) (increase(dss_raft_replaced_disk_responses_total[5m])) > 0",
         pending_for="0s",
         severity="critical",
         summary="the {{ $labels.job }} nodes reject a member whose disk was replaced",

@@ -45,9 +45,10 @@ class LevelUpgrader:
         engine = self._host.engine
         for gid, group in engine.groups.items():
             # A learner may be copying an old log, but this node serves nothing from that replica.
-            if group.machine.level < engine.level_min and group.raft.membership.is_voter:
+            # The log's level counts, because without a leader the machine has replayed nothing.
+            if group.level < engine.level_min and group.raft.membership.is_voter:
                 return (
-                    f"group {gid} is at feature level {group.machine.level}, and serves from level "
+                    f"group {gid} is at feature level {group.level}, and serves from level "
                     f"{engine.level_min}: start a quorum of its members with this release"
                 )
         return None

@@ -33,7 +33,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """The receiver's incarnation and latest start, as the sender remembers them."""
     recoveries: tuple[str, ...] = ()
     is_witness: bool = False
-    """True if the node exchanges records of fencing tokens (services/rollback/)."""
+    """Always sent as True. Only then does a node of 0.4.0 exchange records of fencing tokens."""
 
 
 NO_LINEAGE: Final = Lineage()

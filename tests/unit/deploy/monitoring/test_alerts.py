@@ -256,8 +256,6 @@ CASES = {
         Case("leadership transfers", {TERM: "0+1x120", UNPLANNED % (1, 1): "0x120"}),
         Case("nodes keep crashing", {UNPLANNED % (1, 1): "0+1x120", STARTED: "0+30x120"},
              since(10)),
-        Case("an earlier release", {TERM: "0+1x120", STARTED: "0x120"}, since(11)),
-        Case("rollout of an earlier release", {TERM: "0+1x20 20x100", STARTED: "0+30x20 600x100"}),
     ],
     "DssFsyncSlow": [
         Case("slow", histogram("dss_raft_fsync_seconds", 0.05, 50), since(10)),
@@ -302,7 +300,7 @@ CASES = {
     "DssDiskReplaced": [
         Case("lost disk", {MISMATCHED: "0+1x60", REPLACED: "0+1x60"}, since(2)),
         Case("removed member", {MISMATCHED: "0x9 3x50", REPLACED: "0x60"}),
-        *one_series(MISMATCHED, "0+1x60", since(2), "7x60"),
+        *one_series(REPLACED, "0+1x60", since(2), "7x60"),
     ],
     "DssDiskStalled":
         one_series('dss_node_problem{cause="disk_stalled"}', "0x9 1x50", since(11), "0x60"),

@@ -131,6 +131,11 @@ def test_member_that_never_started__a_quorum_reaches_the_lowest_level_and_is_the
             assert [each.kind for each in log.slice(1, 2)] == [msg.LEVEL, msg.NOOP]
             assert first.machine.level == 7
             assert not first.host.engine.snapshotter.taken, "a new log has no old data"
+            await first.stop()
+            first = Process("n1", nodes, disk=first.disk.kill())
+            first.host.open_group(GROUP, first.machine)
+            assert first.machine.level == 1, "without a leader, nothing is replayed"
+            assert LevelUpgrader(first.host).readiness() is None
         finally:
             await asyncio.gather(first.stop(), second.stop())
 

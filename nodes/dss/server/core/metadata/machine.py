@@ -382,7 +382,6 @@ class MetaMachine:
     def _check_settings(self, name: str, settings: QueueSettings) -> Result | None:
         others = {entry.name: entry.settings for entry in self.queues.values()}
         problem = definition_problem(name, settings, others)
-        # A proposer would take status 422 to mean that this node runs an older release.
         return None if problem is None else _error(409, *problem)
 
     def _create_queue(self, name: str, settings: QueueSettings) -> Result:

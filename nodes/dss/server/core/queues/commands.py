@@ -760,7 +760,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: str | None = None
     tries: int = 0
     """The attempt number: the count of deliveries, including this one, that the consumer did not
-    release unprocessed. A node of an older release sends 0; use `deliveries` in that case.
+    release unprocessed.
     """
     token: int = 0
     """The fencing token of this delivery. It increases with every delivery in the partition, so a

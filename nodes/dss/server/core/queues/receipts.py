@@ -7,8 +7,8 @@ From feature level 4, the receipt number is a secret. The leader draws it at ran
 the receive command, so it is replicated like any other state and depends on no key. The messages
 that one command leases share its secret, which is safe because they all go to one client.
 
-Below that level, and for a receive that a node of an older release has forwarded, the receipt
-number is the message's delivery count, which anyone who may peek can read.
+A lease from below that level has its message's delivery count as its receipt number, which anyone
+who may peek can read.
 """
 
 from bisect import bisect_left

@@ -257,8 +257,9 @@ class MetadataService:
 
     def _on_store_roles(self, peer: Peer, body: bytes, reply: Reply) -> None:
         machine, sink = self._machine(), _ReplySink(reply, "")
-        if machine is None:
-            raise Unavailable("the metadata group is not bootstrapped yet")
+        # A machine that has not replayed its log would report the roles of a new pair.
+        if machine is None or machine.level < SERVED_LEVEL_MIN:
+            raise Unavailable("this node has not loaded the metadata yet")
         if body:
             command = SwapStoreRoles(msgspec.msgpack.decode(body, type=StoreRoles))
             item = self._codec.encode_item(1, command)

@@ -9,6 +9,8 @@ from urllib.parse import urlencode
 import pytest
 from msgspec.structs import replace
 
+from dss.client import connect
+from dss.client.queues.queue import requests_of
 from dss.server.api.common.auth import Guard
 from dss.server.core.queues.commands import SetClock
 from dss.server.observe.resources import Usage
@@ -673,3 +675,13 @@ def test_cancel_with_the_kind_of_its_id__is_audited(caplog):
     with caplog.at_level("INFO", "dss.audit"):
         with_jobs(scenario, {})
     assert "task_cancelled" in caplog.text
+
+
+def test_workers_check_of_the_nodes__needs_no_partitions_leader():
+    async def scenario(setting):
+        await Jobs(setting).configure(method="PUT")
+        setting.world.outage()
+        async with connect(setting.urls[0]) as client, asyncio.timeout(5):
+            assert await requests_of(client.queue("jobs")).check_outcomes() is None
+
+    run_with_queue_servers(scenario)

@@ -2,6 +2,9 @@
 
 import asyncio
 
+import pytest
+
+from dss.base.errors import Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.metadata.commands import PutQueue
@@ -25,6 +28,17 @@ def test_watch_during_the_replay__gets_the_state_once_the_level_has_risen():
         copy = MetaMachine()
         copy.restore(*states)
         assert list(copy.queues) == ["old"]
+        await world.stop()
+
+    asyncio.run(scenario())
+
+
+def test_roles_of_the_redis_pair__are_not_reported_before_the_replay():
+    async def scenario():
+        world = World(queues=0, level=1)
+        node = world.node("lock-1")
+        with pytest.raises(Unavailable, match="has not loaded the metadata"):
+            node.metadata._on_store_roles(node.peer, b"", print)
         await world.stop()
 
     asyncio.run(scenario())
