@@ -38,3 +38,5 @@ def test_nodes_of_0_3_0__calls_name_the_remedy_and_no_task_runs(
     for command in (("task", "status"), ("queue", "cancel")):
         assert main([*command, name, sent, "--endpoints", old.endpoints()]) == 1
         assert ADVICE in capsys.readouterr().err
+    assert main(["status", "--endpoints", old.endpoints()]) != 0
+    assert "lock-1: supports only feature level 6" in "".join(capsys.readouterr())

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, SERVED_LEVEL_MIN
 from dss.cli.cluster.availability import assess
 from dss.cli.cluster.cache_homes import check_cache_homes
 from dss.cli.cluster.node_probes import cut_off_from, is_linked, probe_cluster, reported_problems
@@ -77,7 +77,12 @@ def _summarize(
     problems = []
     for node, view in zip(cluster["nodes"], views, strict=True):
         texts = [view["problem"], *reported_problems(node, probes)]
-        if lost := cut_off_from(node["id"], probes):
+        if (view["supports_level"] or SERVED_LEVEL_MIN) < SERVED_LEVEL_MIN:
+            texts.append(
+                f"supports only feature level {view['supports_level']}, so nodes of this release "
+                "refuse it. Upgrade it, or unset its FEATURE_LEVEL_MAX"
+            )
+        elif lost := cut_off_from(node["id"], probes):
             texts.append(f"cut off from {', '.join(lost)}. Check the network to its peer port")
         problems += [f"{node['id']}: {text}" for text in dict.fromkeys(texts) if text]
     partition_rows = _collect_partitions(
@@ -205,7 +210,7 @@ def _state_cell(view: dict[str, Any]) -> Styled:
 def _level(view: dict[str, Any]) -> str:
     """Format a node's feature level: the version of the Raft state machines' behaviour in use.
 
-    `1 of 2` means that the node runs level 1, although its software already supports level 2.
+    `7 of 8` means that the node runs level 7, although its software already supports level 8.
     """
     level, supports = view["feature_level"], view["supports_level"]
     if level is None:

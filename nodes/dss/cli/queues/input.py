@@ -137,7 +137,7 @@ def check_decoded(text: str, location: str) -> None:
     if _NOT_UTF8.search(text):
         raise Invalid(
             f"{location} of standard input is not UTF-8 text: convert it first, for example with "
-            "iconv -f UTF-16 -t UTF-8"
+            "iconv -f ITS_ENCODING -t UTF-8"
         )
 
 

@@ -81,7 +81,7 @@ def read_env_file(path: str | Path, environ: Mapping[str, str] | None = None) ->
     if text is None or "\0" in text:  # UTF-16 without a byte order mark can be valid UTF-8.
         raise ValueError(
             "it is not UTF-8 text. Save it as UTF-8, for example with: "
-            f"iconv -f UTF-16 -t UTF-8 {path} > {path}.new"
+            f"iconv -f ITS_ENCODING -t UTF-8 {path} > {path}.new"
         )
     if b"\r" in data and b"\n" not in data:
         raise ValueError("its lines end with CR alone, so Compose sees one line: convert to LF")

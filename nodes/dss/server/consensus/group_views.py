@@ -229,7 +229,7 @@ class GroupViews:
     def group_status(self) -> list[dict[str, Any]]:
         return [
             group.raft.status()
-            | {"applied_log_ms": group.applied_log_ms, "feature_level": group.machine.level}
+            | {"applied_log_ms": group.applied_log_ms, "feature_level": group.level}
             for _, group in sorted(self.engine.groups.items())
         ]
 

@@ -47,7 +47,7 @@ def test_reports__give_these_faults_and_exit_code(serve, capsys, reports, expect
                 "GET /v1/cluster": (200, {"node_id": name, "role": role, "nodes": listed}),
                 "GET /v1/node": (200, {"uptime_ms": 60_000, **reports.get(name, {})}),
                 "GET /readyz": (200, {}),
-                "GET /v1/raft/status": (200, {"groups": groups, "feature_level": 6}),
+                "GET /v1/raft/status": (200, {"groups": groups, "feature_level": 8}),
                 "GET /v1/partitions": (200, {"items": [partition]}),
                 "GET /v1/cache:stats": (200, {"node": name}),
             }

@@ -73,7 +73,7 @@ def test_undecodable_standard_input__one_line_error() -> None:
     done = dss("queue", "send", "q", "-", given=b"caf\xe9")
     expected = (
         b"line 1 of standard input is not UTF-8 text: convert it first, for example with "
-        b"iconv -f UTF-16 -t UTF-8; line 1 and all later lines were not sent\n"
+        b"iconv -f ITS_ENCODING -t UTF-8; line 1 and all later lines were not sent\n"
     )
     assert (done.returncode, done.stderr) == (2, expected)
 
