@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, cast
 from dss.server.core.raft.messages import Configuration, GroupMessage
 from dss.server.engine.engine import Engine
 from dss.server.services.metadata.view import MetadataView
-from dss.server.services.queues.replicas.leadership import LeaderBalancer
+from dss.server.services.queues.replicas.leadership import REACH_TIMEOUT_MS, LeaderBalancer
 from dss.server.services.queues.replicas.moves import Moves
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Peer
+from dss.server.transport.reachability import ECHO, serve_probes
 from simulation.moving.loop import SimLoop, loop_of
 from simulation.moving.ports import SimConsensus, SimTransport, dispatch_call
 from simulation.simnode import SimNode
@@ -38,6 +39,8 @@ class QueueNode(SimNode):
         self.loop = loop_of(self)
         self.consensus = SimConsensus(self, engine)
         self.transport = SimTransport(self)
+        serve_probes(self.transport, REACH_TIMEOUT_MS // 2, lambda: True)
+        self.transport.on_call(ECHO, lambda peer, body, reply: reply(200, b""))
         self.start_services()
 
     def start_services(self) -> None:

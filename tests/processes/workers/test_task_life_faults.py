@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 import dss
-from dss.client import Conflict, Forbidden, TaskFailed, Worker, connect, sync
+from dss.client import Forbidden, TaskFailed, Worker, connect, sync
 from dss.client.worker import waiting
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import running
@@ -177,24 +177,6 @@ def test_unique_id_from_the_previous_release__merges_only_the_same_task(cluster,
         env=environment() | {"PYTHONPATH": str(released)}, text=True, timeout=60,
     ).split()  # fmt: skip
     assert export.with_options(unique_id="order-42").send("new") == older != other
-
-
-def test_feature_level_6__each_kind_of_task_can_be_cancelled(tmp_path, request):
-    held_back = Cluster(tmp_path / "data", (1, 1, 1), {"FEATURE_LEVEL_MAX": "6"})
-    request.addfinalizer(held_back.stop)
-    held_back.start()
-    with sync.connect(held_back.endpoints()) as client:
-        export = sync.Worker(client).task("export", result_ttl=HOUR)(lambda step: None)
-        delayed, hanging = export.with_options(delay=HOUR).send("late"), export.send("hang")
-        with pytest.raises(Conflict, match="feature level"):
-            client.queue(export.queue).create(history=HOUR)
-        with worker_process(held_back, export.queue, processes=1) as process:
-            assert process.stdout.readline() == "hang\n"
-            for sent in (delayed, hanging):
-                assert export.cancel(sent, wait=60).state == "cancelled"
-                assert_cancelled(export, sent)
-            assert export.result(export.send("next")) == "next"
-            assert process.stdout.readline() == "next\n"
 
 
 def test_scoped_tokens__a_missing_right_never_makes_a_task_gone(tmp_path, request, caplog):

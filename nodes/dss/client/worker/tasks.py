@@ -77,7 +77,7 @@ class TaskBase[**P, R]:
         self, name: str, function: Callable[P, R], retry_policy: RetryPolicy, *, may_await: bool
     ) -> None:
         self.name = name
-        self.function = function
+        self.function: Final = function  # Final, so that type checkers infer a covariant `R`.
         self.retry_policy = retry_policy
         self.is_async = inspect.iscoroutinefunction(function)
         self._may_await = may_await

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, partition_group
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.cli.main import main
 from dss.local.datadir import DataDir as ClusterDir
 from dss.server.core.locks.commands import Acquire, SessionCreate
@@ -46,8 +47,12 @@ class History:
         self.members = Configuration(tuple(members[:3]), tuple(members[3:]), level)
         self.machine.set_level(1, 0, level)
         self.entries = [Entry(1, 1, LEVEL, 0, encode_level(level))]
-        self.snapshots, self.writes = [self.machine.snapshot()], [0]
+        self.snapshots, self.writes = [self._snapshot()], [0]
         self.held = {}
+
+    def _snapshot(self):
+        """Return None at an old level, whose format this release cannot write."""
+        return self.machine.snapshot() if self.machine.level >= SERVED_LEVEL_MIN else None
 
     def add(self, command):
         index = len(self.entries) + 1
@@ -55,7 +60,7 @@ class History:
         self.entries.append(Entry(index, 1 + index // 5, COMMAND, index, payload))
         [(status, body)] = self.machine.apply(index, index, [command])
         assert status < 400, body
-        self.snapshots.append(self.machine.snapshot())
+        self.snapshots.append(self._snapshot())
         self.writes.append(self.writes[-1] + isinstance(command, Send))
         return body
 
@@ -65,7 +70,7 @@ class History:
         wal.create_group(self.group, Configuration(self.members.voters, self.members.learners))
         wal.save_state(self.group, self.entries[end - 1].term, None)
         wal.append(self.group, self.entries[:end])
-        if index := rng.randint(0, end):
+        if (index := rng.randint(0, end)) and self.snapshots[index - 1]:
             mark = (self.group, index, self.entries[index - 1].term, index, self.members)
             snapshots.save(*mark, [self.snapshots[index - 1]])
             wal.snapshot(*mark)
@@ -75,7 +80,7 @@ def make_cluster(rng, path):
     """Write a cluster whose replicas, some of them learners, lag by random amounts."""
     ClusterDir(path).save_counts(3, 5, 1)
     dirs = {node: DataDir.open(path / node, "local", node) for node in LOCKS + QUEUES}
-    level, groups = rng.choice([5, 6]), {}
+    level, groups = rng.choice([5, 6, 7, 7]), {}
     for group in (META_GROUP, LOCK_GROUP, *PARTITIONS):
         nodes = rng.sample(QUEUES, rng.choice([3, 4])) if group in PARTITIONS else LOCKS
         groups[group] = History(group, level, [Member(n, dirs[n].incarnation) for n in nodes])

@@ -356,7 +356,8 @@ class MetadataService:
     def _announce(self, command: AnnounceAddress) -> None:
         """Propose storing a node's address in the cluster metadata, unless it is already there."""
         machine = self._machine()
-        if machine is not None:
+        # After a restart, the machine knows no address until it has replayed its log.
+        if machine is not None and machine.level >= SERVED_LEVEL_MIN:
             member = machine.members.get(command.node_id)
             if member is None or member.address != command.address:
                 self._announcing = asyncio.ensure_future(self._consensus.call(META_GROUP, command))
