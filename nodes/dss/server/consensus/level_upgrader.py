@@ -44,9 +44,11 @@ class LevelUpgrader:
     def readiness(self) -> str | None:
         engine = self._host.engine
         for gid, group in engine.groups.items():
+            # The log's level counts, because without a leader the machine has replayed nothing. An
+            # empty log is new, and its node must be ready even if the first election is stuck.
+            has_old_log = group.level < engine.level_min and group.raft.last_index > 0
             # A learner may be copying an old log, but this node serves nothing from that replica.
-            # The log's level counts, because without a leader the machine has replayed nothing.
-            if group.level < engine.level_min and group.raft.membership.is_voter:
+            if has_old_log and group.raft.membership.is_voter:
                 return (
                     f"group {gid} is at feature level {group.level}, and serves from level "
                     f"{engine.level_min}: start a quorum of its members with this release"

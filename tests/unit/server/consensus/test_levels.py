@@ -123,14 +123,18 @@ def test_member_that_never_started__a_quorum_reaches_the_lowest_level_and_is_the
         upgrader = LevelUpgrader(first.host)
         try:
             await first.start(configuration)
-            assert "start a quorum of its members" in upgrader.readiness()
+            assert upgrader.readiness() is None, "a new log is ready without a leader"
+            old = msg.AppendRequest(GROUP, 1, 0, 0, 0, (entry(msg.NOOP),))
+            first.host.engine.receive("n3", "inc-n3", [old])
+            await until(upgrader.readiness)
+            assert "level 1, and serves from level 7: start a quorum" in upgrader.readiness()
             await second.start(configuration)
             await until(lambda: upgrader.readiness() is None)
             assert (await first.host.call(GROUP, Add(1)))[0] == 200
             log = first.host.engine.groups[GROUP].raft.log
-            assert [each.kind for each in log.slice(1, 2)] == [msg.LEVEL, msg.NOOP]
+            assert [each.kind for each in log.slice(2, 3)] == [msg.LEVEL, msg.NOOP]
             assert first.machine.level == 7
-            assert not first.host.engine.snapshotter.taken, "a new log has no old data"
+            assert not first.host.engine.snapshotter.taken, "no command has an old level"
             await first.stop()
             first = Process("n1", nodes, disk=first.disk.kill())
             first.host.open_group(GROUP, first.machine)
