@@ -121,6 +121,7 @@ nav:
       - internals/consensus.md
       - internals/cache-protocol.md
       - internals/disk-format.md
+      - internals/tasks.md
       - internals/releases.md
       - internals/decisions.md
       - internals/testing.md

@@ -7,6 +7,7 @@ What clients and nodes must agree on, which includes every limit that the manual
 * `ids.py`, `session_ids.py`, `slots.py`: Raft group ids, short session ids, and cache hash slots.
 * `levels.py`: the feature levels.
 * `sizes.py`: parses sizes such as `64MiB`.
+* `task_ids.py` and `task_states.py`: the id, the headers and the states of a task.
 * `bearer.py`, `client_identity.py`, `installation.py`: the HTTP headers that identify each side.
 * `compact_encoding.py`, `heartbeats.py`, `overload.py`: parts of the stream protocol.
 * `control_keys.py`: the cache keys that hold the control state of tasks.

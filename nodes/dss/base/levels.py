@@ -85,6 +85,8 @@ UNNAMED_HOLDS_LEVEL: Final = 8
 """The lowest feature level at which lock requests without an `owner` never share a hold."""
 BACKUP_MARKS_LEVEL: Final = 8
 """The lowest feature level at which a backup can mark a partition (core/queues/marks.py)."""
+TASK_RECORDS_LEVEL: Final = 8
+"""The lowest feature level at which a partition indexes task ids, and keeps ended records."""
 
 LEVELS: Final[dict[int, str]] = {
     8: "locks: an acquire without an `owner` is not re-entrant; queues: a backup keeps the work "
