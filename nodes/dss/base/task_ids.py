@@ -19,6 +19,9 @@ KIND_HEADER: Final = "dss-task"
 RETRY_HEADER: Final = "dss-retry"
 """Marks the message in which a running task sends itself again. A cancellation includes it."""
 
+OUTBOX_ORIGIN: Final = "7"
+"""The 13th digit of an id from an outbox. The rows of 0.4.0, whose ids are UUIDv7s, have it too."""
+
 NAME_CHARS_MAX: Final = 256
 """A longer name is replaced with its start and a digest."""
 
@@ -53,9 +56,16 @@ def parse_kind(header: str) -> TaskKind | None:
     return TaskKind(found[1], int(found[2]), found[3])  # type: ignore[arg-type]
 
 
-def new_task_id() -> str:
-    """Return 32 hexadecimal digits: the time, which keeps an index dense, and 80 random bits."""
-    return f"{time.time_ns() // 1_000_000:012x}{os.urandom(10).hex()}"
+def new_task_id(origin: str = "0") -> str:
+    """Return 32 hexadecimal digits: the time, which keeps an index dense, `origin`, and 76 random
+    bits.
+    """
+    return f"{time.time_ns() // 1_000_000:012x}{origin}{os.urandom(10).hex()[1:]}"
+
+
+def is_outbox_id(text: str) -> bool:
+    """Return True for the id of an outbox's row, whose task may not have reached its queue yet."""
+    return text[12:13] == OUTBOX_ORIGIN and is_own_id(text)
 
 
 def is_own_id(text: str) -> bool:

@@ -22,6 +22,8 @@ Consuming:
 
 Tasks:
 
+* `task_headers.py`: the headers that give a message its task's id and kind.
+* `task_waiting.py`: waits for a task's end, for all four task APIs.
 * `task_status.py`, `task_lookups.py`: a task's state, and the requests that read or change it.
 * `task_options.py`: the send options `key` and `unique_id` of Celery and Dramatiq.
 * `task_logs.py`: log records that name their task.

@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
-_UNFINISHED: Final = ("waiting", "running")
+from dss.base.task_states import UNFINISHED, TaskState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,7 +21,7 @@ class TaskStatus:
             return status.detail or status.error or status.state
     """
 
-    state: str
+    state: TaskState
     """`waiting`, `running`, or how the task has ended: `succeeded`, `failed`, `cancelled`,
     `expired`, `deleted`, `retried`, `moved` or `acknowledged`. It is `unknown` if DSS has never
     seen the id, or no longer remembers the task.
@@ -29,7 +29,7 @@ class TaskStatus:
     id: str | None = None
     """The id of the task's message."""
     task_id: str | None = None
-    """The id that the sender got. For Celery, Dramatiq and Django, it differs from `id`."""
+    """The id that the task's sender got."""
     name: str | None = None
     """The task's name."""
     args: str | None = None
@@ -72,7 +72,7 @@ class TaskStatus:
     @property
     def is_final(self) -> bool:
         """False while the task waits or runs."""
-        return self.state not in _UNFINISHED
+        return self.state not in UNFINISHED
 
     def to_json(self) -> str:
         """Return the fields as one line of JSON, with times in ISO 8601."""
@@ -83,10 +83,10 @@ def status_of(body: Mapping[str, Any]) -> TaskStatus:
     """Convert a status of the HTTP API."""
     task, waiting, error = (body.get(part) or {} for part in ("task", "waiting", "error"))
     return TaskStatus(
-        state=body["state"],
+        state=TaskState(body["state"]),
         id=body.get("id"),
-        task_id=task.get("id"),
-        name=task.get("name"),
+        task_id=body.get("task_id") or task.get("id"),
+        name=task.get("name") or body.get("name"),
         args=task.get("args"),
         kwargs=task.get("kwargs"),
         key=body.get("key"),

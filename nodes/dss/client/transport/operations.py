@@ -176,6 +176,13 @@ QUEUE: Final[Mapping[str, Operation]] = {
         codec=http_codecs.QUERY,
         wait_ms=TASK_SEARCH_MS,
     ),
+    "task.result": Operation(
+        "GET",
+        _QUEUE + "/tasks/result",
+        idempotent=True,
+        codec=http_codecs.QUERY,
+        wait_ms=TASK_SEARCH_MS,
+    ),
     "task.cancel": Operation(
         "POST", _QUEUE + "/tasks/cancel", idempotent=True, wait_ms=TASK_SEARCH_MS
     ),

@@ -7,6 +7,7 @@ whose retry waits for the longest delay that a member would have caused alone.
 
 from dss.base.errors import Invalid
 from dss.base.limits import DELAY_MS_MAX
+from dss.base.task_states import TaskState
 from dss.client.checks import Duration, check_seconds
 from dss.client.queues.error_groups import ORDINARY, leaves_of
 from dss.client.queues.snooze import Snooze
@@ -95,5 +96,5 @@ class TaskGone(TimeoutError):
 
     def __init__(self, message: str, status: TaskStatus | None = None) -> None:
         super().__init__(message)
-        self.status = status or TaskStatus(state="unknown")
+        self.status = status or TaskStatus(state=TaskState.UNKNOWN)
         """The task's last known state."""

@@ -11,6 +11,7 @@ The client that cancels a waiting task stores a failure here too (base/task_form
 
 import asyncio
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -84,12 +85,14 @@ async def check_may_store(cache: Cache, queue: str) -> None:
         return
 
 
-def outcome_of(task: TaskBase[..., Any], value: Any) -> msgspec.Raw:
+def outcome_of(
+    task: TaskBase[..., Any], value: Any, fields: Mapping[str, Any] | None = None
+) -> msgspec.Raw:
     """Encode a task's success. Raise TypeError or ValueError if JSON cannot carry its value."""
 
     def encode(value: Any) -> msgspec.Raw:
         data, hints = task.encode_result(value)
-        outcome = {"finished_s": time.time(), "value": data}
+        outcome = {"finished_s": time.time(), "value": data, **(fields or {})}
         if hints is not None:
             outcome["hints"] = hints
             if hints.refusal and data is None:

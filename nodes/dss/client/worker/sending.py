@@ -63,6 +63,7 @@ class SendableTask[**P, R](TaskBase[P, R]):
     ) -> None:
         super().__init__(name, function, retry_policy, may_await=may_await)
         self._default = worker
+        self.result_ttl_ms = round(1_000 * (retry_policy.result_ttl or 0))
         self._set_options(options)
 
     def _set_options(self, options: Mapping[str, Any]) -> None:
