@@ -18,7 +18,9 @@ Configuration:
 
 Messages:
 
-* `outbox.py`: declares queues, and sends published messages.
+* `connection.py`: a broker connection, which owns a publisher and an inbox.
+* `queues.py`: declares queues.
+* `publisher.py`: routes and sends published messages.
 * `inbox.py`: receives and settles messages.
 * `envelope.py`: converts between kombu's messages and DSS messages.
 * `large_messages.py`: sends and receives messages that are too large for a queue.
@@ -42,7 +44,8 @@ Running and stopping tasks:
 
 Results:
 
-* `backend.py`: the result backend, on the cache.
+* `backend.py`: the result backend, which waits for results.
+* `result_store.py`: the backend's reads and writes in the cache.
 * `chords.py`: sends a chord's body once its header has finished.
 * `cancellations.py`: stores the results of cancelled tasks.
 * `waiters.py`: ends the wait for a result that will never be stored.

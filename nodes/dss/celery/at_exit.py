@@ -6,14 +6,12 @@ import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import WeakSet
 
 from dss.base.errors import DssError
+from dss.celery.connection import Connection
 from dss.client.clock import clock_s
-
-if TYPE_CHECKING:
-    from dss.celery.transport import Connection
 
 EXIT_S: Final = 3.0
 """How long an outage can delay the exit. Events may be lost, and the queues also expire."""
@@ -44,7 +42,7 @@ def _clean_up() -> None:
             connection.dss.run(lambda _: asyncio.wait_for(work(*args), deadline_s - clock_s()))
 
     for connection in list(_publishers[pid]):
-        run(connection, connection.outbox.close)
+        run(connection, connection.publisher.close)
     for connection in list(_readers[pid]):  # A consumer would create its queue again.
         run(connection, connection.stop_consuming)
     for name, connection in list(_queues[pid].items()):

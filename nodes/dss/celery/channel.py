@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import kombu
@@ -34,23 +34,20 @@ from dss.celery import (
 )
 from dss.celery.backlog import Backlog
 from dss.celery.bindings import Binding
+from dss.celery.connection import SETTLE_S, Connection
 from dss.celery.envelope import Envelope, encode, message_ttl
 from dss.celery.inbox import Consumer, Delivery, Outcome, Window
 from dss.celery.large_messages import LOST_REASON, fail_lost_task
 from dss.celery.outages import BACKOFF, in_main_loop, wait_out
-from dss.celery.outbox import Declaration, dedup_scope
+from dss.celery.publisher import dedup_scope
 from dss.celery.queue_lengths import QueueLengths
+from dss.celery.queues import Declaration
 from dss.celery.revocations import decode_command, revoked_by
 from dss.celery.settings import OUTAGE
 from dss.client.clock import clock_s
 from dss.client.queues.snooze import Snooze
 
-if TYPE_CHECKING:
-    from dss.celery.transport import Connection
-
 EXCHANGE_TYPES: Final = frozenset(("direct", "topic", "fanout"))
-SETTLE_S: Final = 2.0
-"""How long an operation waits for earlier acknowledgements, which are sent in the background."""
 START_S: Final = 5.0
 """How long a task waits for the nodes to record its start. The worker's main loop waits too."""
 COMMAND_S: Final = 15.0
@@ -286,7 +283,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         self, message: Envelope, exchange: str = "", routing_key: str = "", **_: Any
     ) -> None:
         """Publish a message. Unless it is an event, return once its queues have it on disk."""
-        connection, outbox = self._connection, self._connection.outbox
+        connection, publisher = self._connection, self._connection.publisher
         connection.check_process()
         exchange, routing_key = exchange or "", routing_key or ""
         route = {"exchange": exchange, "routing_key": routing_key}
@@ -305,27 +302,27 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             if message.task_id is None and message.properties.get("correlation_id"):
                 expendable |= _RPC_QUEUE.fullmatch(routing_key) is not None
             create = not expendable or routing_key in connection.queues.declared
-            send = partial(outbox.send, routing_key, outgoing, create=create)
+            send = partial(publisher.send, routing_key, outgoing, create=create)
             wait_out(connection.dss._run_direct, lambda _: send())
         elif expendable and connection.exchange_types.get(exchange) == "topic":
             at_exit.flush_events(connection)
             with suppress(RuntimeError):  # The process is exiting, and has closed its client.
-                publish = partial(outbox.publish_event, exchange, routing_key, outgoing)
+                publish = partial(publisher.publish_event, exchange, routing_key, outgoing)
                 connection.loop.call_soon_threadsafe(publish)
         elif not exchange.endswith(".pidbox"):
             is_task = message.is_task
-            routed = partial(outbox.publish, exchange, routing_key, outgoing, is_task=is_task)
+            routed = partial(publisher.publish, exchange, routing_key, outgoing, is_task=is_task)
             if not self._run_waiting(routed) and is_task and not _is_broadcast(exchange):
                 self._refuse_unroutable_task(exchange, routing_key)
         elif "ticket" in message.headers:
-            self._run(outbox.publish_reply, exchange, routing_key, outgoing)
+            self._run(publisher.publish_reply, exchange, routing_key, outgoing)
         else:
             command = decode_command(message)
             task_ids = revoked_by(command)
             for at in range(0, len(task_ids), BATCH_ITEMS_MAX):  # A retry repeats only its batch.
                 self._run_command(connection.revocations.add, task_ids[at : at + BATCH_ITEMS_MAX])
             workers = command.get("destination") or []
-            self._run_command(outbox.publish_command, exchange, workers, outgoing)
+            self._run_command(publisher.publish_command, exchange, workers, outgoing)
         if outgoing.unique is not None:
             final_results.revoke_if_merged(self, message, outgoing.unique)
         # A redelivered task sends its successors with the same task ids, so their chord is intact.
@@ -335,7 +332,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     def _refuse_unroutable_task(self, exchange: str, routing_key: str) -> NoReturn:
         """Raise for a task that has reached no queue. AMQP would drop it, and report success."""
         reason = f"exchange {exchange!r} has no queue for the routing key {routing_key!r}"
-        advice = self._run_waiting(self._connection.outbox.lost_bindings, exchange) or (
+        advice = self._run_waiting(self._connection.publisher.lost_bindings, exchange) or (
             "correct the task's route, or bind its queue by starting a worker for it"
         )
         raise OperationalError(f"the task was not sent, because {reason}: {advice}")

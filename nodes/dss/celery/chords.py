@@ -17,7 +17,7 @@ import logging
 import math
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from celery import states
 from celery.canvas import maybe_signature
@@ -27,13 +27,11 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 
 from dss.celery.keys import inheritable_key, set_default_key
 from dss.celery.outages import bound
-from dss.celery.outbox import dedup_scope
+from dss.celery.publisher import dedup_scope
+from dss.celery.result_store import ResultStore
 from dss.celery.settings import OUTAGE
 from dss.client.cache.large_values import is_reference
 from dss.client.queues.task_logs import TaskLabel, log_task
-
-if TYPE_CHECKING:
-    from dss.celery.backend import Backend
 
 UNFINISHED_S: Final = 7 * 86_400
 """The shortest time for which the state of an unfinished chord is kept. A slot's TTL is not
@@ -59,7 +57,7 @@ class _Part(NamedTuple):
 class Chord:
     """The state of one chord in the cache."""
 
-    def __init__(self, backend: Backend, group_id: str) -> None:
+    def __init__(self, backend: ResultStore, group_id: str) -> None:
         self._backend = backend
         self._cache = backend.cache
         self._group_id = group_id

@@ -17,9 +17,9 @@ from celery.exceptions import TaskRevokedError
 from dss.base import task_formats
 from dss.base.errors import DssError
 from dss.base.limits import HEADER_CHARS_MAX
-from dss.celery.backend import Backend
 from dss.celery.bindings import OPTIONAL_S
 from dss.celery.envelope import Envelope
+from dss.celery.result_store import ResultStore
 from dss.celery.settings import Cluster
 from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.task_logs import TaskLabel, log_task
@@ -49,7 +49,7 @@ def result_headers(task: Envelope, broker: Cluster) -> dict[str, str]:
 
 def _backend_headers(backend: Any, task: Envelope, broker: Cluster) -> dict[str, str]:
     default = task_formats.default_prefix(broker.prefix)
-    if isinstance(backend, Backend) and backend._cluster.endpoints == broker.endpoints:
+    if isinstance(backend, ResultStore) and backend._cluster.endpoints == broker.endpoints:
         prefix = backend._result_prefix
         if prefix == default:
             return {}
@@ -97,7 +97,7 @@ async def _task_id_of(queue: Queue, message_id: str) -> str | None:
 def _store_revoked(channel: Any, task: Envelope, task_id: str) -> None:
     backend, error = _backend_of(task), TaskRevokedError(MERGED_REASON)
     request = Context({**task.properties, **task.headers})
-    if isinstance(backend, Backend):
+    if isinstance(backend, ResultStore):
         backend._add_revoked(task_id, error, request)
     elif isinstance(backend, RPCBackend):
         # `store_result` would wait for a second producer, which a busy pool may never have.

@@ -38,7 +38,7 @@ from dss.celery import activity, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import Envelope, decode, early_eta
 from dss.celery.large_messages import LOST_REASON, RETRY_S, LargeMessages
-from dss.celery.outbox import Queues
+from dss.celery.queues import Queues
 from dss.celery.revocations import Revocations
 from dss.celery.running import Slot
 from dss.client.cache.large_values import is_reference

@@ -32,13 +32,13 @@ from dss.celery.outages import (
     in_main_loop,
     waiter,
 )
-from dss.celery.outbox import applied_settings
+from dss.celery.queues import applied_settings
 from dss.celery.settings import BEAT_NAME, DRIVER, name_process
+from dss.celery.starts import Guard
 from dss.celery.time_limits import WaitClock
 from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client_common.processes.janitor import Janitor, RunningTasks
 from dss.client_common.processes.linux import can_mark, marking
-lazy from dss.celery.starts import Guard  # It needs the backend, which imports this module.
 
 CHILDREN_MAX: Final = 4_096
 """The most prefork children whose time limits are extended. It sizes the shared memory."""
