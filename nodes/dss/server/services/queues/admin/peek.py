@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from bisect import bisect_right
-from collections.abc import Container, Iterable
+from collections.abc import AsyncIterator, Container, Iterable
 from heapq import merge
 from itertools import accumulate
 from typing import Final
@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from dss.base.errors import Unavailable
 from dss.base.limits import MIB, RECEIVE_BYTES_MAX
-from dss.base.task_formats import TASK_TEXT_CHARS_MAX
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.records import (
     Record,
@@ -28,6 +27,13 @@ from dss.server.core.queues.search import EVERYTHING, Filter, index_of, search_n
 from dss.server.core.queues.sizes import text_bytes
 from dss.server.core.queues.whereabouts import TaskFilter, find_message, task_sources
 from dss.server.services.queues.admin.items import PeekedItem, item_of, with_task
+from dss.server.services.queues.admin.matching import (
+    COMPRESSED,
+    has_substring,
+    has_words,
+    may_have_words,
+)
+from dss.server.services.queues.admin.words import words_of
 from dss.server.services.queues.payloads import PayloadLoader
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Transport
@@ -71,9 +77,11 @@ class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
     body_bytes_max: int | None = None
     """Longer bodies are cut to this length."""
     text: str = ""
-    """Selects the messages whose task, or else whose body, contains this text."""
+    """Selects the messages that match this text. See `matching.py`."""
     tasks: TaskFilter | None = None
     """Selects messages that have ended. It needs `newest`."""
+    by_words: bool = False
+    """If True, `text` has whole words. Otherwise it is a substring."""
 
     @property
     def reads_payloads(self) -> bool:
@@ -110,6 +118,10 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
 
 
 SEARCH: Final = Method[PeekRequest, dict[int, Page]]("queue.search")
+SEARCH_WORDS: Final = Method[PeekRequest, dict[int, Page]]("queue.search_words")
+"""A node of 0.4.0 refuses this method. With SEARCH, it would ignore `by_words`, and respond with
+other matches.
+"""
 
 
 def require_partitions(required: Iterable[int], read: Container[int]) -> None:
@@ -117,7 +129,7 @@ def require_partitions(required: Iterable[int], read: Container[int]) -> None:
     if missing := [partition for partition in required if partition not in read]:
         raise Unavailable(
             f"partition {missing[0]} cannot be searched: this node has no replica of it, and its "
-            "leader is unreachable. Retry later, or on another queue node",
+            "leader is unreachable or runs an older release. Retry later, or on another queue node",
             retry_after_ms=1_000,
         )
 
@@ -180,7 +192,8 @@ class Peeker:
         self._partitions = partitions
 
     def start(self) -> None:
-        SEARCH.serve(self._transport, lambda _, request: self._read_led(request))
+        for method in (SEARCH, SEARCH_WORDS):
+            method.serve(self._transport, lambda _, request: self._read_led(request))
 
     async def peek(
         self, entry: QueueEntry, request: PeekRequest
@@ -229,7 +242,8 @@ class Peeker:
 
     async def _pages(self, entry: QueueEntry, request: PeekRequest) -> dict[int, Page]:
         partitions = self._partitions
-        responses, _ = await SEARCH.call_each(self._transport, partitions.leaders(), request)
+        method = SEARCH_WORDS if request.by_words and request.text else SEARCH
+        responses, _ = await method.call_each(self._transport, partitions.leaders(), request)
         pages = {partition: page for part in responses.values() for partition, page in part.items()}
         pages |= await self._read_local(request, partitions.to_read(pages))
         if not request.is_plain:
@@ -313,12 +327,8 @@ class Peeker:
         ]
         if not request.reads_payloads and request.body_bytes_max is None:
             return items  # The serving node decodes the few that it returns.
-        text = request.text.casefold()
-        return [
-            _shortened(one, request.body_bytes_max)
-            for one in await _with_tasks(items)
-            if (not text or _has_text(one, text)) and _is_selected_task(one, request.tasks)
-        ]
+        selected = [_selected(request, one) async for one in _in_steps(items)]
+        return [_shortened(one, request.body_bytes_max) for one in selected if one is not None]
 
 
 class _Budget:
@@ -371,27 +381,31 @@ def _size(item: PeekedItem) -> int:
 
 async def _within_bytes(items: list[PeekedItem]) -> list[PeekedItem]:
     """Return the leading items that fit into one response, with their tasks."""
-    items = await _with_tasks(items)
+    items = [with_task(one) async for one in _in_steps(items)]
     return items[: _count_within(map(_size, items), RECEIVE_BYTES_MAX, at_least_one=True)]
 
 
-async def _with_tasks(items: list[PeekedItem]) -> list[PeekedItem]:
-    """Add the task to each item that has its whole body, and yield to the event loop meanwhile."""
-    decoded, yield_at_s = [], time.perf_counter() + DECODE_STEP_S
+async def _in_steps(items: list[PeekedItem]) -> AsyncIterator[PeekedItem]:
+    """Yield the items, and let the event loop run whenever the caller has worked for a while."""
+    yield_at_s = time.perf_counter() + DECODE_STEP_S
     for one in items:
-        decoded.append(with_task(one))
+        yield one
         if time.perf_counter() >= yield_at_s:
             await asyncio.sleep(0)
             yield_at_s = time.perf_counter() + DECODE_STEP_S
-    return decoded
 
 
-def _has_text(item: PeekedItem, text: str) -> bool:
-    """Return True if the casefolded `text` is the item's id, or is in its key, task or body."""
-    texts = (
-        item.task.texts if item.task else [item.body[:TASK_TEXT_CHARS_MAX].decode(errors="ignore")]
-    )
-    return text == item.id or any(text in one.casefold() for one in (*texts, item.key or ""))
+def _selected(request: PeekRequest, item: PeekedItem) -> PeekedItem | None:
+    """Return the item with its task, or None if the request does not select it."""
+    words = words_of(request.text) if request.by_words and request.text else None
+    if words is not None and not may_have_words(item, words):
+        return None
+    item = with_task(item)
+    if words is not None:
+        has_text = has_words(item, words)
+    else:
+        has_text = not request.text or has_substring(item, request.text.casefold())
+    return item if has_text and _is_selected_task(item, request.tasks) else None
 
 
 def _is_selected_task(item: PeekedItem, tasks: TaskFilter | None) -> bool:
@@ -409,7 +423,7 @@ def _needle(tasks: TaskFilter) -> bytes:
 
 def _may_have(payload: bytes | None, needle: bytes) -> bool:
     """Rule out most payloads without decoding them, which makes a search ten times as fast."""
-    return payload is not None and (needle in payload or b'"compression": "' in payload)
+    return payload is not None and (needle in payload or COMPRESSED in payload)
 
 
 def _shortened(item: PeekedItem, bytes_max: int | None) -> PeekedItem:
