@@ -20,7 +20,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
-from dss.client.queues.requests import Ending, QueueRequests
+from dss.client.queues.requests import Ending, QueueRequests, StoredResult
 from dss.client.queues.task_logs import label_of, log_task
 
 LEASE_S: Final = 15.0
@@ -41,6 +41,10 @@ LATE_SHARE: Final = 0.05
 """A timer that is late by this share of a lease shows that a task has frozen the process."""
 CATCH_UP_S: Final = 1.0
 """How long a start waits for an extension, so that one queue's outage does not stop the others."""
+FRESH_S: Final = 0.1
+"""For how long after its receive was sent a task may start without a check for a cancellation."""
+EXPIRED_MAX: Final = 50_000
+"""How many started messages with an expired lease are remembered, for their late outcomes."""
 
 _OUTAGE: Final = (Indeterminate, *RETRYABLE)
 """The errors that mean that the queue nodes are temporarily unavailable or overloaded."""
@@ -103,6 +107,12 @@ class Leases:
         self.usual_ending: Ending | None = None
         """The outcome that an ack states, unless `end_as` has set another for its message."""
         self._endings: dict[str, Ending] = {}
+        self._results: dict[str, StoredResult] = {}
+        self._expired: dict[str, Message] = {}
+        """The started messages whose lease has expired. The nodes may still accept an outcome."""
+        self.runs_tasks = False
+        """True if a message must not start after its cancellation. See `is_fresh`."""
+        self._fresh_s: dict[str, float] = {}
         self.start_mutex = RLock()
         """Keeps other threads from starting a message while it is being released."""
         self.throttled: set[str] = set()
@@ -171,6 +181,9 @@ class Leases:
         """Receive messages and keep them leased. If `wait` is None, retry while nodes are down."""
         call = partial(self._receive, max, wait)
         stalls, freezes = self._stalls, self._freezes
+        # The response's arrival proves nothing: it may have waited in the socket of a paused
+        # process. Only the request is certainly older than the lease.
+        fresh_s = clock_s() + FRESH_S if self.runs_tasks else 0.0
         messages = await (retry_during_outage(self.queue.name, call) if wait is None else call())
         # If the process stalled, the response may have waited for longer than the lease.
         until_s = clock_s() + self._safe_s if stalls == self._stalls else 0.0
@@ -178,7 +191,10 @@ class Leases:
         if messages and not held:
             self._fresh_until_s = clock_s() + self.seconds / ROUNDS
         if self._reports_starts:
-            self.unstarted.update([message.receipt for message in messages])
+            receipts = [message.receipt for message in messages]
+            self.unstarted.update(receipts)
+            if fresh_s:
+                self._fresh_s.update(dict.fromkeys(receipts, fresh_s))
         for message in messages:
             receipt = message.receipt
             held[receipt], untils_s[receipt] = message, until_s
@@ -209,19 +225,43 @@ class Leases:
         held, settling = self._held, self._settling
         return [held[one] for one in receipts if one in held and one not in settling]
 
+    def is_fresh(self, message: Message, now_s: float) -> bool:
+        """Return True if the message was certainly leased within the last FRESH_S."""
+        return now_s < self._fresh_s.get(message.receipt, 0.0)
+
     async def record_start(
-        self, messages: Sequence[Message], *, final_delivery: bool = False, draining: bool = False
-    ) -> None:
-        """Make provisional leases count as attempts. During an outage, keep retrying."""
+        self,
+        messages: Sequence[Message],
+        *,
+        before_start: bool = False,
+        at_most_once: bool = False,
+        final_delivery: bool = False,
+        draining: bool = False,
+    ) -> dict[str, DssError]:
+        """Make provisional leases count as attempts. During an outage, keep retrying.
+
+        Args:
+            before_start: True if the work waits for this call. The partition then ends a message
+                that has been cancelled, and this call drops it.
+            at_most_once: make the message a dead letter if its lease expires.
+
+        Returns:
+            The errors of the starts that the nodes have refused, by receipt.
+        """
         extend = partial(
             self.queue.settle, "extend", check=False, visibility_ms=round(1_000 * self.seconds),
-            started=True, final_delivery=final_delivery, draining=draining,
+            started=True, before_start=before_start, at_most_once=at_most_once,
+            final_delivery=final_delivery, draining=draining,
         )  # fmt: skip
         receipts = [one.receipt for one in messages]
+        errors: dict[str, DssError] = {}
         while messages := self.unsettled(receipts):
             refused = await self._await_extension(extend(messages))
-            if receipts := [one for one in refused if isinstance(refused[one], _OUTAGE)]:
+            receipts = [one for one in refused if isinstance(refused[one], _OUTAGE)]
+            errors |= {one: error for one, error in refused.items() if one not in receipts}
+            if receipts:
                 await asyncio.sleep(OUTAGE_S)
+        return errors
 
     async def record_draining(self) -> None:
         """Record that an expiry of the running messages' leases is due to a shutdown."""
@@ -281,8 +321,14 @@ class Leases:
                 self.unstarted.discard(receipt)
                 self.throttled.discard(receipt)
                 self._settling.pop(receipt, None)
-                if self._endings:
-                    self._endings.pop(receipt, None)
+                if self._fresh_s:
+                    self._fresh_s.pop(receipt, None)
+            elif self._expired:
+                self._expired.pop(receipt, None)
+            if self._endings:
+                self._endings.pop(receipt, None)
+            if self._results:
+                self._results.pop(receipt, None)
 
     def take_unstarted(self, is_selected: Callable[[Message], bool]) -> list[Message]:
         """Drop and return some of the messages that have not started. They cannot start later."""
@@ -318,24 +364,44 @@ class Leases:
         """Ack, nack or reject a message. During an outage, keep it leased and keep retrying.
 
         If this call is cancelled, `Leases.end` retries the request once more at shutdown.
+
+        A reject, or an ack with an outcome, is sent even if the lease has expired since the start.
         """
-        if message.receipt in self._held:
-            if message.receipt in self.unstarted and settle != self.queue.nack:
-                more["unstarted"] = True
-            call = self._settling[message.receipt] = partial(settle, **more)
-            await self._settled(
-                message, retry_during_outage(self.queue.name, partial(call, message))
-            )
+        receipt = message.receipt
+        if receipt in self.unstarted and settle != self.queue.nack:
+            more["unstarted"] = True
+        if receipt in self._results and settle in (self.queue.ack, self.queue.reject):
+            more["results"] = [self._results[receipt]]
+        call = partial(settle, **more)
+        if receipt in self._held:
+            self._settling[receipt] = call
+        elif not (receipt in self._expired and self._states_outcome(settle, receipt, more)):
+            self.drop(message)
+            return
+        await self._settled(message, retry_during_outage(self.queue.name, partial(call, message)))
+
+    def _states_outcome(self, settle: object, receipt: str, more: dict[str, Any]) -> bool:
+        if settle == self.ack:
+            return self._endings.get(receipt, self.usual_ending) is not None
+        return settle == self.queue.reject or more.get("ending") is not None
 
     def end_as(self, message: Message, ending: Ending) -> None:
         """Set the outcome that the message's ack will state. Call it on the event loop."""
-        if message.receipt in self._held:
+        if message.receipt in self._held or message.receipt in self._expired:
             self._endings[message.receipt] = ending
 
+    def set_result(self, message: Message, result: StoredResult) -> None:
+        """Set the result that the message's ack or reject will store. Call it on the event loop."""
+        if message.receipt in self._held or message.receipt in self._expired:
+            self._results[message.receipt] = result
+
     def ack(self, message: Message, **more: Any) -> Awaitable[list[Result]]:
-        """Acknowledge one message with its outcome. Pass this method to `settle`."""
+        """Acknowledge one message with its outcome and result. Pass this method to `settle`."""
         ending = self._endings.get(message.receipt, self.usual_ending)
-        return self.queue.ack(message, ending=ending, **more)
+        return self.queue.ack(message, ending=ending, results=self._results_of([message]), **more)
+
+    def _results_of(self, messages: Iterable[Message]) -> list[StoredResult | None]:
+        return [self._results.get(one.receipt) for one in messages]
 
     def mark_processed(self, messages: Iterable[Message]) -> None:
         """Record that messages wait for their ack, so that `end` does not requeue them."""
@@ -344,9 +410,14 @@ class Leases:
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """Acknowledge messages in one request, and retry those that fail during an outage."""
-        while held := {one.receipt: one for one in messages if one.receipt in self._held}:
+        while True:
+            held = {one.receipt: one for one in messages if one.receipt in self._held}
             self._settling.update(dict.fromkeys(held, self.ack))
-            if self._endings:
+            if self._expired:
+                held |= self._late_acks(messages)
+            if not held:
+                return
+            if self._endings or self._results:
                 results = await self._ack_by_ending(held.values())
             else:
                 results = await self.queue.ack(
@@ -365,13 +436,22 @@ class Leases:
                 return
             await _wait_out(self.queue.name, outage)
 
+    def _late_acks(self, messages: Sequence[Message]) -> dict[str, Message]:
+        """Return the expired messages whose ack states an outcome, and drop the other ones."""
+        expired = [one for one in messages if one.receipt in self._expired]
+        self.drop(*[one for one in expired if not self._states_outcome(self.ack, one.receipt, {})])
+        return {one.receipt: one for one in expired if one.receipt in self._expired}
+
     async def _ack_by_ending(self, messages: Iterable[Message]) -> list[Result]:
         """Send one request for each distinct outcome."""
         groups: dict[Ending | None, list[Message]] = {}
         for message in messages:
             ending = self._endings.get(message.receipt, self.usual_ending)
             groups.setdefault(ending, []).append(message)
-        acks = [self.queue.ack(*group, check=False, ending=one) for one, group in groups.items()]
+        acks = [
+            self.queue.ack(*group, check=False, ending=ending, results=self._results_of(group))
+            for ending, group in groups.items()
+        ]
         if len(acks) == 1:  # A task would delay the request by one event-loop iteration.
             return await acks[0]
         return [result for results in await asyncio.gather(*acks) for result in results]
@@ -390,21 +470,40 @@ class Leases:
 
     def _on_refusal(self, message: Message, error: DssError) -> None:
         if _is_stale(error):
-            self._drop_stale([message])
+            self._warn_if_expired([message])
+            self.drop(message)
             return
         queue, text = self.queue.name, "%s of queue %r will be redelivered: %s"
         log_task(_log, logging.ERROR, label_of(queue, message), text, queue, error)
         self.drop(message)
 
-    def _drop_stale(self, messages: Sequence[Message]) -> None:
-        """Stop tracking messages whose receipts the node no longer accepts.
+    def _on_stale(self, messages: Sequence[Message]) -> None:
+        """Stop extending leases that have ended. Keep what a started message's late ack needs."""
+        self._warn_if_expired(messages)
+        for message in messages:
+            receipt = message.receipt
+            if receipt not in self._held:
+                continue
+            has_started = receipt not in self.unstarted
+            ending = self._endings.get(receipt)
+            result = self._results.get(receipt)
+            self.drop(message)
+            if has_started:
+                self._expired[receipt] = message
+                if ending is not None:
+                    self._endings[receipt] = ending
+                if result is not None:
+                    self._results[receipt] = result
+        while len(self._expired) > EXPIRED_MAX:
+            self.drop(next(iter(self._expired.values())))
 
-        Log a warning only if a message's lease may have expired. Otherwise the receipt is stale
-        because the application has already acked or nacked the message.
+    def _warn_if_expired(self, messages: Sequence[Message]) -> None:
+        """Log a warning about messages with a stale receipt, if their leases may have expired.
+
+        Otherwise, the application has settled the message itself, or a user has cancelled it.
         """
         now_s = clock_s()
         lost = [each for each in messages if self._until_s.get(each.receipt, now_s + 1) <= now_s]
-        self.drop(*messages)
         if lost:
             log_task(
                 _log, logging.WARNING, label_of(self.queue.name, lost[0]),
@@ -446,7 +545,7 @@ class Leases:
         for result in results:
             if result.ok and result.item.receipt in self._held:
                 self._until_s[result.item.receipt] = until_s
-        self._drop_stale([result.item for result in results if _is_stale(result.error)])
+        self._on_stale([result.item for result in results if _is_stale(result.error)])
         refused = _refused(results)
         if refused:
             first = next(one for one in results if one.item.receipt in refused)
@@ -472,4 +571,4 @@ def _refused(results: Iterable[Result]) -> dict[str, DssError]:
 
 
 def _is_stale(error: DssError | None) -> bool:
-    return error is not None and error.code == "stale_receipt"
+    return error is not None and error.code in ("stale_receipt", "cancelled")

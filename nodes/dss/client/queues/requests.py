@@ -5,13 +5,13 @@ HTTP API, and creates no tracing span.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate
 from dss.base.heartbeats import SNOOZED_REASON
-from dss.base.limits import REASON_CHARS_MAX, WAIT_MS_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, REASON_CHARS_MAX, WAIT_MS_MAX
 from dss.client.checks import Duration, check_seconds, check_wait
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
@@ -29,8 +29,12 @@ from dss.client.transport.retries import BACKOFF
 from dss.client.transport.stream import Stream
 
 _WAIT_S_MAX: Final = WAIT_MS_MAX / 1_000
-_FLAGS: Final = ("unstarted", "snoozed", "draining")
+_FLAGS: Final = ("unstarted", "snoozed", "draining", "before_start", "at_most_once")
 """The flags of a settlement that are sent only if they are set."""
+_RESULTS_BYTES_MAX: Final = BODY_BYTES_MAX // 2
+"""The size of the results in one request. A larger result gets a request of its own."""
+_ITEM_BYTES: Final = 192
+"""An upper bound for a receipt, and for the framing of its result."""
 
 
 class Ending(NamedTuple):
@@ -41,6 +45,20 @@ class Ending(NamedTuple):
     """The error of the attempt."""
     report: tuple[tuple[str, Any], ...] = ()
     """The items of a `report` as for a nack."""
+
+
+class StoredResult(NamedTuple):
+    """A task's result, which the ack or reject of its message stores in the task's record."""
+
+    value_json: bytes
+    """JSON text, which the nodes do not interpret."""
+    ttl_ms: int
+    name: str
+    """The task's name, as `fitting_name` returns it. A message may lack the task headers."""
+
+
+type _Settlement = tuple[str, StoredResult | None]
+"""A receipt, and the result to store with it."""
 
 
 class QueueRequests:
@@ -99,11 +117,13 @@ class QueueRequests:
         unstarted: bool = False,
         check: bool = True,
         ending: Ending | None = None,
+        results: Sequence[StoredResult | None] = (),
     ) -> list[Result]:
+        """Acknowledge messages. `results` is empty, or has one item for each message."""
         fields: dict[str, Any] = {}
         if ending is not None:
             fields = {"outcome": ending.outcome, **_failure(ending.reason, dict(ending.report))}
-        return await self.settle("ack", messages, check, unstarted=unstarted, **fields)
+        return await self.settle("ack", messages, check, results, unstarted=unstarted, **fields)
 
     async def nack(
         self,
@@ -123,9 +143,11 @@ class QueueRequests:
         report: Mapping[str, Any] | None = None,
         unstarted: bool = False,
         check: bool = True,
+        results: Sequence[StoredResult | None] = (),
     ) -> list[Result]:
+        """Dead-letter messages. `results` is empty, or has one item for each message."""
         failure = _failure(reason, report)
-        return await self.settle("reject", messages, check, unstarted=unstarted, **failure)
+        return await self.settle("reject", messages, check, results, unstarted=unstarted, **failure)
 
     async def release(
         self, *messages: Message | str, reason: str = "", check: bool = True, **options: Any
@@ -147,7 +169,12 @@ class QueueRequests:
         return await self.settle("extend", messages, check, visibility_ms=visibility_ms)
 
     async def settle(
-        self, op: str, messages: Sequence[Message | str], check: bool, **more: Any
+        self,
+        op: str,
+        messages: Sequence[Message | str],
+        check: bool,
+        results: Sequence[StoredResult | None] = (),
+        **more: Any,
     ) -> list[Result]:
         receipts = [
             message.receipt if isinstance(message, Message) else id_or_receipt(message)
@@ -156,7 +183,21 @@ class QueueRequests:
         for name in _FLAGS:
             if name in more and not more[name]:
                 del more[name]
+        if results and any(results):
+            batches = _batches(list(zip(receipts, results, strict=True)))
+            call = self._call_with_results
+            return checked(await in_order(call, op, "receipts", messages, batches, **more), check)
         return await self.each(op, "receipts", receipts, messages, check, **more)
+
+    async def _call_with_results(self, op: str, args: dict[str, Any]) -> Any:
+        """Unzip the pairs in `receipts`. As pairs, they stay together when a batch is retried."""
+        pairs: Sequence[_Settlement] = args["receipts"]
+        receipts = [receipt for receipt, _ in pairs]
+        results = [
+            one and {"value_json": one.value_json, "ttl_ms": one.ttl_ms, "name": one.name}
+            for _, one in pairs
+        ]
+        return await self.call(op, {**args, "receipts": receipts, "results": results})
 
     async def each(
         self,
@@ -214,6 +255,24 @@ def id_or_receipt(value: object) -> str:
             f"{value!r:.60} is neither a message nor its id or receipt; name several as `*messages`"
         )
     return value
+
+
+def _batches(pairs: Sequence[_Settlement]) -> Iterator[Sequence[_Settlement]]:
+    """Split settlements into batches that fit into one request."""
+    start = 0
+    batch_bytes = 0
+    for at, (_, result) in enumerate(pairs):
+        size = _ITEM_BYTES
+        if result is not None:
+            size += len(result.value_json) + 4 * len(result.name)
+        if at > start and (
+            at - start == BATCH_ITEMS_MAX or batch_bytes + size > _RESULTS_BYTES_MAX
+        ):
+            yield pairs[start:at]
+            start = at
+            batch_bytes = 0
+        batch_bytes += size
+    yield pairs[start:]
 
 
 def _failure(reason: object, report: Mapping[str, Any] | None = None) -> dict[str, Any]:

@@ -8,6 +8,8 @@ thread to run them. They leave these rules to a `Subscription`:
   recorded the start at the node. That costs a log write, so `try_start` records only the messages
   that are still running after START_LINGER_S. A message that crashes its consumer sooner gets one
   uncounted attempt. Its later starts, and every last attempt, are recorded in advance.
+* A task does not start after its cancellation. Unless its lease is fresh (`Leases.is_fresh`), its
+  start is recorded in advance, and the partition then ends a cancelled message instead.
 * A message of a fair or limited queue is received only for a free slot, and a stopping worker keeps
   only its running messages (slots.py). Settling a message that has not started refunds its token.
 * A message may block the whole process, so it waits for the extensions that are due. Earlier acks
@@ -24,6 +26,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any, Final, Literal
 
 from dss.base.errors import DssError, Indeterminate, Invalid
@@ -54,7 +57,7 @@ SLOW_ACKS_MAX: Final = 4
 END_S: Final = 1.0
 """How long the end of a subscription waits by default for the responses to its requests."""
 
-Request = asyncio.Task[None]
+Request = asyncio.Task[Any]
 """A request that is retried in the background until a node has responded."""
 
 _log = logging.getLogger("dss.client")
@@ -110,10 +113,13 @@ class Subscription:
         self.ack = self._acks.add
         """Acknowledges messages, together with the others of this event-loop iteration."""
         self._starts = _Batcher(self, leases.record_start)
+        self._prior_starts: dict[tuple[bool, bool], _Batcher] = {}
+        """The starts that wait for the nodes, by `final_delivery` and `at_most_once`."""
         self._unrecorded: deque[str] = deque()
         """The receipts of the messages that `try_start` has let start since the last record."""
         self._is_lingering = False
         self._start_mutex = leases.start_mutex
+        leases.runs_tasks = slots is not None
         leases.start()
         self._members = set() if slots is None else slots.members
         """The subscriptions of the worker, including this one."""
@@ -287,6 +293,8 @@ class Subscription:
             return self._claim(message)
         if message.lost_leases or message.interruptions:
             return False
+        if self.slots is not None and not self.leases.is_fresh(message, now_s):
+            return False
         if message.tries >= self._attempts_of(message) or not self._claim(message):
             return False
         self._unrecorded.append(message.receipt)
@@ -307,6 +315,8 @@ class Subscription:
         """Record that a message has not run after all, so that its token is refunded."""
         if message in self.leases:
             self.leases.unstarted.add(message.receipt)
+        else:
+            self.leases.drop(message)  # It must not get a late ack.
 
     def mark_throttled(self, message: Message) -> None:
         """Keep a waiting message from being released for lack of a slot."""
@@ -334,10 +344,17 @@ class Subscription:
         if running := self.leases.unsettled(receipts):
             self._starts.add(*running)
 
-    async def start(self, message: Message, *, final_delivery: bool = False) -> bool:
-        """Record that a message starts now. Return False if its lease is lost, so that it must not.
+    async def start(
+        self, message: Message, *, final_delivery: bool = False, at_most_once: bool = False
+    ) -> bool:
+        """Record that a message starts now, and wait for the nodes.
+
+        Return False if it must not start, because it was cancelled or its lease is lost. The caller
+        then has nothing to settle.
 
         Args:
+            at_most_once: make the message a dead letter if its lease expires. Do not call
+                `try_start` for such a message.
             final_delivery: if this is the last attempt and it fails, have the message delivered
                 once more, so that a consumer can store its failure. See `is_exhausted`.
 
@@ -348,11 +365,26 @@ class Subscription:
             return False
         try:
             if message.lost_leases is not None:
-                await self.leases.record_start([message], final_delivery=final_delivery)
-            return await self.is_leased(message)
+                request = self._prior_start(final_delivery, at_most_once).add(message)
+                if error := (await asyncio.shield(request)).get(message.receipt):
+                    raise error
+            if await self.is_leased(message):
+                return True
         except BaseException:
             self.undo_start(message)
             raise
+        self.leases.drop(message)  # It has not run, so it must not get a late ack.
+        return False
+
+    def _prior_start(self, final_delivery: bool, at_most_once: bool) -> _Batcher:
+        options = final_delivery, at_most_once
+        if options not in self._prior_starts:
+            record = partial(
+                self.leases.record_start, before_start=True, final_delivery=final_delivery,
+                at_most_once=at_most_once,
+            )  # fmt: skip
+            self._prior_starts[options] = _Batcher(self, record)
+        return self._prior_starts[options]
 
     def record_start(self, message: Message) -> Request | None:
         """Record a start in the background. Return None if the lease is not provisional."""
@@ -388,6 +420,7 @@ class Subscription:
         log_task(_log, logging.INFO, label, "%s of queue %r is %s", label.queue, snooze)
         self.leases.unstarted.discard(message.receipt)  # A middleware can snooze before the start.
         if message not in self.leases:
+            self.leases.drop(message)
             return self.spawn(self.try_pause(message, snooze))
         return self.spawn(self.leases.settle(settle, message))
 
@@ -493,7 +526,7 @@ class _Batcher:
     """Passes all messages that are added in one event-loop iteration to one call of `send`."""
 
     def __init__(
-        self, owner: Subscription, send: Callable[[Sequence[Message]], Coroutine[Any, Any, None]]
+        self, owner: Subscription, send: Callable[[Sequence[Message]], Coroutine[Any, Any, Any]]
     ) -> None:
         self.messages: list[Message] = []
         self.is_held = False
@@ -510,9 +543,9 @@ class _Batcher:
         self.messages += messages
         return self._request
 
-    async def _flush(self) -> None:
+    async def _flush(self) -> Any:
         messages, self.messages, self._request = self.messages, [], None
-        await self._send(messages)
+        return await self._send(messages)
 
 
 class _AckBatcher(_Batcher):
