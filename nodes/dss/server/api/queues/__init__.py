@@ -10,7 +10,7 @@ The operations, each with its record and its handler:
 * controls.py: timed pauses, and the keys of a queue.
 * browsing.py: peek, and dead letters. waiting.py explains why a peeked message is not running.
 * task_life.py: a task's status, cancellation and rerun, and the history. task_status.py describes
-  a task.
+  a task, and task_schemas.py has the other types.
 * tasks.py: promote, interrupt and heartbeat.
 * workers.py: list the workers and their tasks.
 * restore.py: restore a backup's messages.

@@ -63,6 +63,7 @@ class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
     search: SearchText | None = None
+    substring: bool = False
     key: Key | None = None
 
 
@@ -100,6 +101,7 @@ class DeadPageRequest(DeadMatch, forbid_unknown_fields=True):
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
     search: SearchText | None = None
+    substring: bool = False
     key: Key | None = None
 
 
@@ -285,6 +287,7 @@ async def _list_messages(
         only=partition,
         body_bytes_max=args.body_bytes_max,
         text=args.search or "",
+        by_words=not args.substring,
     )
     messages, positions = await service.peek(request)
     items = [_render_message(message, render_body) for message in messages]
@@ -325,6 +328,7 @@ async def _list_dead(
         only=partition,
         body_bytes_max=args.body_bytes_max,
         text=args.search or "",
+        by_words=not args.substring,
     )
     messages, last = await service.dead_letters(request)
     items = [_render_message(message, render_body) for message in messages]
@@ -406,13 +410,18 @@ def _render_message(message: PeekedItem, render_body: BodyRenderer) -> dict[str,
     return {name: value for name, value in view.items() if value is not None}
 
 
+SEARCH_QUERY: Final = {
+    "search": "Only the messages that have all of these words in their task's name, arguments, key "
+    "or error, or this id. Case is ignored. A search is incomplete until `next` is null",
+    "substring": "`true` to find `search` also inside words and ids, but not in errors; default "
+    "`false`",
+}
 _BROWSE_QUERY: Final = {
     "cursor": "The `next` cursor of the previous page",
     "id": "Only the message with this id",
     "key": "Only the messages with this key",
     "body_bytes_max": "Replace a longer body with `body_preview` and `body_size`",
-    "search": "Only tasks whose name, id, key or arguments contain this text, in any case, and "
-    "other messages that have it near the start of the body. A long search returns `next` early",
+    **SEARCH_QUERY,
 }
 _PEEK_QUERY: Final = {
     "limit": "The number of messages, 1 to 1,000; default 10",

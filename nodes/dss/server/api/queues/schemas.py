@@ -16,6 +16,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     DELAY_MS_MAX,
+    HEADER_CHARS_MAX,
     HEADERS_MAX,
     VISIBILITY_MS_DEFAULT,
     VISIBILITY_MS_MAX,
@@ -134,7 +135,28 @@ class _RefundingRequest(SettleRequest, forbid_unknown_fields=True):
     """True if the work never started, which refunds the delivery's tokens to the rate limits."""
 
 
-class AckRequest(_RefundingRequest, forbid_unknown_fields=True):
+class ResultFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, gc=False):
+    ttl_ms: TtlMs
+    """How long the result is kept, in ms."""
+    name: Annotated[str, msgspec.Meta(max_length=HEADER_CHARS_MAX)] = ""
+    """The task's name. It is needed only for a message without a task id."""
+
+
+class NewResult(ResultFields, forbid_unknown_fields=True, kw_only=True, gc=False):
+    """The result of a task, which is stored with its outcome."""
+
+    value: msgspec.Raw
+    """Any JSON value."""
+
+
+class _EndingRequest(_RefundingRequest, forbid_unknown_fields=True):
+    results: Annotated[list[NewResult | None], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = (
+        None
+    )
+    """A result or null for each receipt. Null if no task has a result."""
+
+
+class AckRequest(_EndingRequest, forbid_unknown_fields=True):
     """Identifies the received messages to end: either `receipts` or one `receipt`."""
 
     outcome: Literal["succeeded", "failed", "cancelled", "expired", "retried", "started"] | None = (
@@ -176,7 +198,7 @@ class NackRequest(SettleRequest, forbid_unknown_fields=True):
     """Where the attempt has failed. It is stored and listed with the reason."""
 
 
-class RejectRequest(_RefundingRequest, forbid_unknown_fields=True):
+class RejectRequest(_EndingRequest, forbid_unknown_fields=True):
     """Identifies the received messages to dead-letter: either `receipts` or one `receipt`."""
 
     reason: Reason = ""
@@ -199,6 +221,14 @@ class ExtendRequest(SettleRequest, forbid_unknown_fields=True):
     draining: bool = False
     """Like `started`, for a consumer that is shutting down. The expiry of
     this lease does not add to `interruptions`.
+    """
+    before_start: bool = False
+    """Like `started`, for a consumer that starts the work only after the response. A message that
+    has been cancelled then ends, and its result is 409 `cancelled`.
+    """
+    at_most_once: bool = False
+    """Like `started`. If this lease expires, the message becomes a dead letter, and is not
+    delivered again.
     """
 
 

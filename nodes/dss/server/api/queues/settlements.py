@@ -26,6 +26,7 @@ from dss.server.api.queues.schemas import (
     parse_receipts,
     render_settled,
 )
+from dss.server.api.queues.stream_schemas import StreamResults
 from dss.server.config.scopes import QUEUE_RECEIVE
 from dss.server.services.queues.receive.consumers import Client, Consumer
 from dss.server.services.queues.receive.settlements import Settlements
@@ -90,9 +91,10 @@ def _settlement(
     summary: str,
 ) -> Settlement:
     # On the stream, the arguments are the HTTP request's body plus the field `queue`.
-    args = msgspec.defstruct(
-        f"{name.title()}Args", [("queue", str)], bases=(request,), kw_only=True
-    )
+    fields: list[Any] = [("queue", str)]
+    if "results" in request.__struct_fields__:
+        fields.append(("results", StreamResults | None, None))
+    args = msgspec.defstruct(f"{name.title()}Args", fields, bases=(request,), kw_only=True)
     return Settlement(
         name=name, id=id, method="POST", path=f"{QUEUE_PATH}/{name}",
         handler=_settle, permission=on_name(QUEUE_RECEIVE, "queue"), urgent=True,

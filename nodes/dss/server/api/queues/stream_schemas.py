@@ -16,6 +16,7 @@ from dss.server.api.common.requests import check_name
 from dss.server.api.queues.schemas import (
     MessageFields,
     ReceiveRequest,
+    ResultFields,
     mixed_batch_error,
     with_options,
 )
@@ -54,6 +55,15 @@ class SendArgs(StreamMessage, forbid_unknown_fields=True, kw_only=True):
 
 class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
     queue: str
+
+
+class StreamResult(ResultFields, forbid_unknown_fields=True, kw_only=True, gc=False):
+    """The result of a task, as JSON text."""
+
+    value_json: bytes
+
+
+StreamResults = Annotated[list[StreamResult | None], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 
 
 class HeartbeatArgs(Heartbeat, kw_only=True):

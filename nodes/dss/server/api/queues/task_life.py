@@ -1,19 +1,15 @@
 """The operations that look up a task by its id, cancel it, run it again, and search the history."""
 
-from typing import Annotated, Final, Literal
+from typing import Final
 
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.base.limits import LIST_ITEMS_DEFAULT, WAIT_MS_MAX
-from dss.base.task_formats import TASK_TEXT_CHARS_MAX
 from dss.server.api.common.audit import TASK_CANCELLED
 from dss.server.api.common.callers import Caller
 from dss.server.api.common.routes import Route
 from dss.server.api.queues.browsing import (
-    PageSize,
-    PositionsCursor,
-    SearchText,
+    SEARCH_QUERY,
     parse_positions,
     render_positions,
 )
@@ -25,6 +21,15 @@ from dss.server.api.queues.execution import (
     on_queue,
     serve,
 )
+from dss.server.api.queues.task_schemas import (
+    CancelTaskRequest,
+    HistoryEntry,
+    HistoryPage,
+    HistoryRequest,
+    Rerun,
+    RerunTaskRequest,
+    StatusRequest,
+)
 from dss.server.api.queues.task_status import (
     TaskStatus,
     describe,
@@ -35,7 +40,6 @@ from dss.server.api.queues.task_status import (
 )
 from dss.server.config.scopes import QUEUE_DESCRIBE, QUEUE_MANAGE, QUEUE_PEEK
 from dss.server.core.machine import Result
-from dss.server.core.queues.commands import DedupId, Key
 from dss.server.core.queues.endings import CANCELLED
 from dss.server.core.queues.records import key_hash
 from dss.server.core.queues.search import Filter
@@ -44,84 +48,9 @@ from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.admin.peek import PeekRequest
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.tasks.lookups import Stored
-from dss.server.services.queues.tasks.situations import IdKind, Situation, stored_state
+from dss.server.services.queues.tasks.situations import Situation, stored_state
 
-CANCEL_WAIT_MS_DEFAULT: Final = 10_000
-"""Two heartbeats, and the five seconds in which a task's subprocesses are stopped."""
 _BODY_PREVIEW_BYTES: Final = 200
-
-_TaskText = Annotated[str, msgspec.Meta(min_length=1, max_length=TASK_TEXT_CHARS_MAX)]
-_UnixMs = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
-
-
-class TaskId(msgspec.Struct, forbid_unknown_fields=True):
-    id: _TaskText
-    """The id of a message, or the id that Celery, Dramatiq or Django has given to its task. Only
-    the latter needs a search of the queue and its history.
-    """
-    by: IdKind | None = None
-    """The kind of the id. If null, its form decides."""
-
-
-class StatusRequest(TaskId, forbid_unknown_fields=True):
-    notifications: bool = False
-    heartbeats: bool = True
-
-
-class CancelTaskRequest(TaskId, forbid_unknown_fields=True):
-    """Names the task to cancel."""
-
-    wait_ms: Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)] = CANCEL_WAIT_MS_DEFAULT
-    """How long to wait for the end of a task that a worker has, in ms."""
-    leased: bool = True
-    """If false, a task that a worker has received is left alone, and the response is 409."""
-
-
-class RerunTaskRequest(TaskId, forbid_unknown_fields=True):
-    """Names the ended task to run again."""
-
-    dedup_id: DedupId | None = None
-    """Deduplicates the new message, so that the request can be retried."""
-
-
-class Rerun(msgspec.Struct):
-    """The message that runs a task again."""
-
-    id: str
-    """The id of the new message. A dead letter keeps its id."""
-
-
-class HistoryRequest(msgspec.Struct, forbid_unknown_fields=True):
-    limit: PageSize = LIST_ITEMS_DEFAULT
-    cursor: PositionsCursor | None = None
-    id: _TaskText | None = None
-    name: _TaskText | None = None
-    search: SearchText | None = None
-    key: Key | None = None
-    state: (
-        Literal["succeeded", "failed", "cancelled", "expired", "deleted", "retried", "acknowledged"]
-        | None
-    ) = None
-    since_ms: _UnixMs | None = None
-    until_ms: _UnixMs | None = None
-
-
-class HistoryEntry(TaskStatus, omit_defaults=True, kw_only=True):
-    """A message that has ended, with the fields of a task's status."""
-
-    body_preview: str | None = None
-    """The first 200 bytes of a message that is not a task, as text."""
-
-
-class HistoryPage(msgspec.Struct):
-    """One page of a queue's history."""
-
-    items: list[HistoryEntry]
-    """The entries, most recently sent first."""
-    next: str | None = None
-    """The `cursor` for the next page, or null if this is the last page. A long search can return a
-    page without items.
-    """
 
 
 async def _status(
@@ -192,6 +121,7 @@ async def _history(
         only=partition,
         body_bytes_max=_BODY_PREVIEW_BYTES,
         text=args.search or "",
+        by_words=not args.substring,
         tasks=TaskFilter(args.state, args.since_ms, args.until_ms, args.name, task_id),
     )
     items, positions = await service.peek(request)
@@ -216,6 +146,8 @@ _ID_QUERY: Final = (
 _STATUS_QUERY: Final = {
     "id": _ID_QUERY,
     "by": "`message` or `task`, if the id's form could be of either kind",
+    "name": "The task's name. A task with another name is `unknown`",
+    "wait_ms": "How long to wait for the task's end, up to 30,000; default 0",
     "notifications": "`true` to get the notifications that a cancellation would return, and "
     "the `result_key` for a rerun",
     "heartbeats": "`false` to read only the task's message, and never wait for a worker's report",
@@ -225,7 +157,7 @@ _HISTORY_QUERY: Final = {
     "cursor": "The `next` cursor of the previous page",
     "id": _ID_QUERY,
     "name": "Only the tasks with exactly this name",
-    "search": "Only tasks whose name, id, key or arguments contain this text, in any case",
+    **SEARCH_QUERY,
     "key": "Only the messages with this key",
     "state": "Only the tasks that have ended in this state",
     "since_ms": "Only the tasks that have ended at or after this Unix time",

@@ -54,6 +54,10 @@ class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
     """
     id: str | None = None
     """The id of the task's message."""
+    task_id: str | None = None
+    """The id that the task's sender has chosen. For a merged send, that of the surviving task."""
+    name: str | None = None
+    """The name of the task."""
     task: TaskView | None = None
     """The task's name and arguments, while the queue has its message. It needs `queue.peek`."""
     key: str | None = None
@@ -82,14 +86,16 @@ class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
     """Why the worker cannot interrupt the running task."""
     location: str | None = None
     """The queue that has the message of a `failed` task as a dead letter, or of a `moved` one."""
+    ends_workflow: bool = False
+    """True after the cancellation of a Celery task with later steps, which do not run."""
+    not_notified: str | None = None
+    """Why a cancellation could not store the task's result in the cache. Repeat the request."""
     notifications: Notifications | None = None
-    """The requests that notify the callers who wait for the result of a cancelled task. The client
-    that has cancelled the task executes them. It needs `queue.peek`.
+    """For clients of 0.4.0, which notify the callers of a cancelled task themselves. It needs
+    `queue.peek`.
     """
     result_key: str | None = None
-    """The cache key of the result that a rerun outdates. The client reads the value's version
-    before the rerun, and deletes that version afterwards. It needs `queue.peek`.
-    """
+    """For clients of 0.4.0, which delete a task's result after a rerun. It needs `queue.peek`."""
 
 
 def without_contents(status: TaskStatus) -> TaskStatus:
