@@ -9,27 +9,19 @@ reader fetch or delete unrelated keys.
 """
 
 import os
-import re
 from contextlib import suppress
 from typing import Final
 
 from dss.base.errors import DssError, TooLarge
-from dss.base.limits import CACHE_TTL_MS_MAX, CHUNKED_VALUE_BYTES_MAX, KIB, LARGE_VALUE_BYTES_MAX
-from dss.base.names import fitting_key
+from dss.base.large_references import CHUNK_BYTES as CHUNK_BYTES
+from dss.base.large_references import chunk_keys as chunk_keys
+from dss.base.large_references import is_reference as is_reference
+from dss.base.limits import CACHE_TTL_MS_MAX, LARGE_VALUE_BYTES_MAX
 from dss.base.task_formats import LARGE_VALUE_START
 from dss.client.cache.cache import Cache
 
-CHUNK_BYTES: Final = 512 * KIB
-"""Part of the stored format. One chunk is in flight at a time, so other requests can pass."""
 MARGIN_S: Final = 60.0
 """How much longer than their reference the chunks are kept, because they are written first."""
-
-_REFERENCE: Final = re.compile(LARGE_VALUE_START + rb"([0-9a-f]{32}) ([0-9]{1,9})\n")
-
-
-def is_reference(value: object) -> bool:
-    """Return True if the value starts with a reference. The owner may append data of its own."""
-    return isinstance(value, bytes) and _REFERENCE.match(value) is not None
 
 
 def new_reference(data: bytes, bytes_max: int = LARGE_VALUE_BYTES_MAX) -> bytes:
@@ -78,15 +70,6 @@ async def discard(cache: Cache, owner: str, reference: bytes) -> None:
     """Delete the chunks of a reference. If that fails, leave them to expire."""
     with suppress(DssError):
         await cache.delete_many(chunk_keys(owner, reference).values())
-
-
-def chunk_keys(owner: str, reference: bytes) -> dict[int, str]:
-    """Return the key of each chunk, by its offset in the data."""
-    found = _REFERENCE.match(reference)
-    if found is None or int(found[2]) > CHUNKED_VALUE_BYTES_MAX:
-        return {}
-    starts = enumerate(range(0, int(found[2]), CHUNK_BYTES))
-    return {start: fitting_key(f"{owner}/{found[1].decode()}/{n}") for n, start in starts}
 
 
 def _with_margin(ttl_s: float | None) -> float | None:

@@ -19,6 +19,7 @@ from dss.server.services.cache.failover_feed import FailoverFeed
 from dss.server.services.cache.service import CacheService
 from dss.server.services.cache.store_monitor import StoreMonitor
 from dss.server.services.cache.store_owner import StoreOwner
+from dss.server.services.cache.task_results import serve_task_results
 from dss.server.services.metadata.store_roles import StoreRolesClient
 from dss.server.services.rollback.store_witness import StoreWitness
 from dss.server.services.watched_file import WatchedFile
@@ -46,6 +47,7 @@ class CacheRole(Role):
         cache = CacheService(links, store, config, boot_id, links.identity.cache_list)
         self._cache = cache
         metrics.register(context.registry, cache)
+        serve_task_results(cache, links)
         context.admission.is_store_backlogged = store.is_backlogged
         context.resources.cache_bytes = cache.capacity_bytes * 3 // 2  # includes fragmentation
         self._monitor = StoreMonitor(store, self._has_lost_peers, on_isolation=self._on_isolation)

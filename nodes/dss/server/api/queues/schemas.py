@@ -8,7 +8,7 @@ the same on both transports.
 import base64
 import binascii
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 import msgspec
 
@@ -22,6 +22,7 @@ from dss.base.limits import (
     VISIBILITY_MS_MAX,
     WAIT_MS_MAX,
 )
+from dss.base.task_ids import ID_HEADER, KIND_HEADER, RETRY_HEADER
 from dss.server.api.common.requests import field_error
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
@@ -46,6 +47,8 @@ from dss.server.core.queues.records import DEAD_HEADERS
 from dss.server.core.queues.reports import FailureReport
 from dss.server.services.queues.types import Leased, Outcome
 
+_TASK_HEADERS: Final = frozenset({ID_HEADER, KIND_HEADER, RETRY_HEADER})
+
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 Receipt = Annotated[str, msgspec.Meta(max_length=64)]
 Receipts = Annotated[list[Receipt], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
@@ -57,7 +60,8 @@ class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     headers: StoredHeaders | None = None
     """Up to 32 headers with text values, or null for none. DSS adds four headers of its own when it
     moves a message to a dead-letter queue. A send may include those four beyond the limit, so that
-    a dead letter can be forwarded unchanged, but they are not stored.
+    a dead letter can be forwarded unchanged, but they are not stored. `dss-task-id`, `dss-task`
+    and `dss-retry` do not count either.
     """
     key: Key | None = None
     """The ordering key, or null for none. Messages with the same key go to the same partition. An
@@ -534,13 +538,13 @@ def _without_dead_letter_headers(
 ) -> Message:
     """Remove the headers that DSS adds to dead letters, and check the number of remaining ones.
 
-    Producers may not set the dead-letter headers.
+    Producers may not set the dead-letter headers. The headers of a task do not count.
     """
     if not headers.keys().isdisjoint(DEAD_HEADERS):
         headers = {name: text for name, text in headers.items() if name not in DEAD_HEADERS}
         message = msgspec.structs.replace(message, headers=headers or None)
-    if len(headers) > HEADERS_MAX:
-        field, count = f"{field_prefix}headers", len(headers)
+    if len(headers) > HEADERS_MAX and (count := len(headers.keys() - _TASK_HEADERS)) > HEADERS_MAX:
+        field = f"{field_prefix}headers"
         raise Invalid(
             f"field {field!r}: a message has at most {HEADERS_MAX} headers, not {count}",
             field=field,

@@ -20,6 +20,7 @@ from dss.base.task_formats import (
     TASK_TEXT_CHARS_MAX,
     cut_task_text,
 )
+from dss.base.task_ids import ID_HEADER
 
 TASK_DECODE_BYTES_MAX: Final = 64 * KIB
 """A listing decompresses or parses this much of a task's arguments, which takes about 1 ms."""
@@ -147,9 +148,8 @@ def _worker_task(body: bytes, headers: dict[str, str], message_id: str) -> TaskV
     with suppress(KeyError, *_MALFORMED):
         result_id = msgspec.json.decode(headers[DJANGO_HEADER], type=_DjangoHeader).id
         return _view("django", call.task, result_id, call.args, call.kwargs)
-    return _view(
-        "worker", call.task, headers.get(OUTBOX_HEADER, message_id), call.args, call.kwargs
-    )
+    task_id = headers.get(ID_HEADER) or headers.get(OUTBOX_HEADER, message_id)
+    return _view("worker", call.task, task_id, call.args, call.kwargs)
 
 
 def _celery_task(envelope: bytes) -> TaskView | None:
