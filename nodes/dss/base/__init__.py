@@ -10,6 +10,7 @@ What clients and nodes must agree on, which includes every limit that the manual
 * `task_ids.py` and `task_states.py`: the id, the headers and the states of a task.
 * `bearer.py`, `client_identity.py`, `installation.py`: the HTTP headers that identify each side.
 * `compact_encoding.py`, `heartbeats.py`, `overload.py`: parts of the stream protocol.
+* `large_references.py`: the reference to a value that is stored in chunks.
 * `control_keys.py`: the cache keys that hold the control state of tasks.
 * `task_state.py`: the cache keys that a deletion by prefix spares.
 * `health_address.py`: the address and the paths of a worker's health endpoint.

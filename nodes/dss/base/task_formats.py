@@ -1,13 +1,9 @@
 """The formats of tasks that the nodes, the SDK and the `dss` command all need to know.
 
-A queue node cannot write to the cache, and a task's caller waits there for its result. The client
-that cancels a waiting task therefore executes its `Notifications`, with its own token. Only a
-Celery worker can reach a result backend outside the queue's namespace, or decode a workflow. For
-such a task, the notifications queue a *notice*, from which a worker stores the results.
-
-The client that reruns a task also deletes its earlier result. It reads the result's version before
-the rerun, and deletes only that version afterwards. A refused rerun thus keeps the result, and the
-result of a fast new run is never deleted.
+The caller of a Celery task waits for its result in the cache, so the node that cancels the task
+executes its `Notifications` (server/services/queues/tasks/notifier.py). Only a Celery worker can
+reach a result backend outside the queue's namespace, or decode a workflow. For such a task, the
+notifications queue a *notice*, from which a worker stores the results.
 """
 
 import json
@@ -24,7 +20,11 @@ from dss.base.limits import MESSAGE_PRIORITY_MAX
 from dss.base.names import fitting_key
 
 RESULTS_PREFIX: Final = "dss/results/"
-"""Begins the cache keys of the outcomes of `Worker` and Django tasks."""
+"""Begins the cache keys under which 0.4.0 stores the outcomes of `Worker` and Django tasks. The
+right to read them is the right to read a queue's results.
+"""
+DJANGO_PREFIX: Final = "dss/django-tasks/"
+"""The same for the arguments of Django tasks."""
 DJANGO_HEADER: Final = "django-task"
 """The message header with a Django task's result id and options, as JSON."""
 OUTBOX_HEADER: Final = "dss-outbox-id"

@@ -345,6 +345,18 @@ ALERTS: Final = (
         "memory or disk](production.md#queue-nodes).",
     ),
     Alert(
+        name="DssTaskResultsFilling",
+        expr="dss_queue_records_used_bytes >= 0.7 * dss_queue_records_capacity_bytes",
+        pending_for="1m",
+        severity="warning",
+        summary="{{ $labels.node }} has used 70% of its {{ $labels.resource }} for task results",
+        meaning="Tasks store results faster than those expire. At 90%, sends of tasks with a "
+        "result fail with 429 `results_full`.",
+        check="`dss_queue_records` shows which queues have the most records.",
+        action="Shorten the tasks' `result_ttl`, or give the queue nodes [more memory or "
+        "disk](production.md#queue-nodes). No stored result is deleted early.",
+    ),
+    Alert(
         name="DssQueueSendsRefused",
         expr="sum by (resource) (increase(dss_queue_refused_total[5m])) > 0",
         pending_for="0s",

@@ -75,6 +75,7 @@ class QueueRole(RaftRole):
 
     async def end_waits(self) -> None:
         self.queues.polls.stop()
+        self.queues.waiters.stop()
 
     def _queue_alias(self, name: str) -> str | None:
         """Return a label that is the same on every node, and reveals nothing about the name.

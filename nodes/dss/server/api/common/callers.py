@@ -62,6 +62,10 @@ class Caller(msgspec.Struct, frozen=True):
             return False
         return self.scope is None or self.scope.allows(CACHE_WRITE, prefix)
 
+    def may(self, action: str, name: str) -> bool:
+        """Return True if the caller's scope allows an action on a name."""
+        return self.scope is None or self.scope.allows(action, name)
+
     def is_audited(self, event: str) -> bool:
         """Count an event against the audit log's rate limit. Return True if it must be logged."""
         return self.audit_log.admit(event, self._token_name)

@@ -52,6 +52,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     """Takes the body from a queue operation's `execute`, the caller and the queue's name, and
     returns the part of the body that the caller's scope allows.
     """
+    takes_caller: bool = False
+    """True if a queue operation's `execute` gets the `Caller` as its last argument."""
     urgent: bool = False
     """True if overload must not delay or refuse a request, because it keeps or ends a lease, or is
     a probe by which a client tells a busy node from a faulty one.

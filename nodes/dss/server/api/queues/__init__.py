@@ -11,6 +11,7 @@ The operations, each with its record and its handler:
 * browsing.py: peek, and dead letters. waiting.py explains why a peeked message is not running.
 * task_life.py: a task's status, cancellation and rerun, and the history. task_status.py describes
   a task, and task_schemas.py has the other types.
+* task_results.py: a task's result, and who may read it.
 * tasks.py: promote, interrupt and heartbeat.
 * workers.py: list the workers and their tasks.
 * restore.py: restore a backup's messages.
@@ -26,5 +27,6 @@ The WebSocket stream:
 
 * stream.py: dispatches one connection's requests, and batches its receives.
 * stream_sends.py, stream_settlements.py: merge the requests of all connections.
+* stream_results.py: the waits for results of one connection.
 * stream_schemas.py, compact.py: the types and encodings that differ from HTTP.
 """

@@ -58,7 +58,9 @@ def run(
 ) -> Awaitable[Result]:
     """Return the pending result of an authorized request, which writes the audit line, if any."""
     assert operation.execute is not None
-    work = operation.execute(service, queue, args, render_body)
+    work = operation.execute(
+        service, queue, args, caller if operation.takes_caller else render_body
+    )
     if operation.redact is not None:
         work = _redacted(work, operation.redact, caller, queue)
     if not operation.audit_event or not caller.is_audited(operation.audit_event):

@@ -60,6 +60,7 @@ async def _send(service: QueueService, route: Route, request: web.Request) -> we
     name = path_name(request)
     body = await read_json(request, SendRequest)
     messages = parse_messages(body, service.unix_ms)
+    service.check_task_headers(messages)
     outcomes = await service.send(name, messages) if messages else []
     return result_response(*render_sent(outcomes, body.messages is None))
 

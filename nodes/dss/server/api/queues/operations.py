@@ -13,6 +13,7 @@ from dss.server.api.queues import (
     settlements,
     stats,
     task_life,
+    task_results,
     tasks,
     workers,
 )
@@ -26,6 +27,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *controls.ROUTES,
     *browsing.DEAD_LETTER_ROUTES,
     *task_life.ROUTES,
+    task_results.ROUTE,
     *tasks.ROUTES,
     *workers.ROUTES,
     *restore.ROUTES,

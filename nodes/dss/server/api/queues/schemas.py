@@ -8,6 +8,7 @@ the same on both transports.
 import base64
 import binascii
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Annotated, Any, ClassVar, Final, Literal
 
 import msgspec
@@ -22,7 +23,7 @@ from dss.base.limits import (
     VISIBILITY_MS_MAX,
     WAIT_MS_MAX,
 )
-from dss.base.task_ids import ID_HEADER, KIND_HEADER, RETRY_HEADER
+from dss.base.task_ids import ID_HEADER, KIND_HEADER, RETRY_HEADER, fitting_name
 from dss.server.api.common.requests import field_error
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
@@ -38,7 +39,9 @@ from dss.server.core.queues.commands import (
     QueueSettings,
     Rate,
     Reason,
+    Results,
     StoredHeaders,
+    TaskResult,
     TtlMs,
     VisibilityMs,
 )
@@ -48,6 +51,7 @@ from dss.server.core.queues.reports import FailureReport
 from dss.server.services.queues.types import Leased, Outcome
 
 _TASK_HEADERS: Final = frozenset({ID_HEADER, KIND_HEADER, RETRY_HEADER})
+_fitting_name: Final = lru_cache(maxsize=1_024)(fitting_name)
 
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 Receipt = Annotated[str, msgspec.Meta(max_length=64)]
@@ -428,6 +432,10 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     """The number of entries in the queue's history. Absent if there are none."""
     history_bytes: int = 0
     """The size that `history_max_bytes` limits. Absent if the history is empty."""
+    records: int = 0
+    """The number of records of ended tasks. Absent if there are none."""
+    records_bytes: int = 0
+    """The size of those records with their results. Absent if there are none."""
     leaderless_partitions: int = 0
     """How many of the queue's partitions have no reachable leader. Their counts may be stale or
     missing. Absent if there are none.
@@ -592,6 +600,27 @@ def parse_receipts(body: SettleRequest) -> list[str]:
     if (body.receipts is None) == (body.receipt is None):
         raise Invalid("give either 'receipts' (a list) or one 'receipt'", field="receipts")
     return body.receipts if body.receipts is not None else [str(body.receipt)]
+
+
+def parse_results(items: Sequence[NewResult | None], receipts: int) -> Results | None:
+    """Return the results of an ack or a reject, or None if it has none."""
+    check_result_count(len(items), receipts)
+    results = tuple(item and stored_result(bytes(item.value), item) for item in items)
+    return results if any(results) else None
+
+
+def check_result_count(results: int, receipts: int) -> None:
+    if results != receipts:
+        raise Invalid(
+            f"field 'results' has {results} items for {receipts} receipts: give one for each, "
+            "or null",
+            field="results",
+        )
+
+
+def stored_result(value: bytes, fields: ResultFields) -> TaskResult:
+    name = fields.name
+    return TaskResult(value, fields.ttl_ms, name and _fitting_name(name))
 
 
 def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:

@@ -4,6 +4,7 @@ The stream batches them, so it has its own handlers, in stream.py and stream_set
 """
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ from dss.server.api.queues.schemas import (
     SettledAnswer,
     SettleRequest,
     parse_receipts,
+    parse_results,
     render_settled,
 )
 from dss.server.api.queues.stream_schemas import StreamResults
@@ -76,7 +78,10 @@ async def _settle(service: QueueService, route: Settlement, request: web.Request
     body = await read_json(request, route.request)
     client = client_of(request)
     options = route.options(body, service, name, client)
-    outcomes = await route.settle(service.settlements, name, parse_receipts(body), *options)
+    receipts, settle = parse_receipts(body), route.settle
+    if results := getattr(body, "results", None):
+        settle = partial(settle, results=parse_results(results, len(receipts)))
+    outcomes = await settle(service.settlements, name, receipts, *options)
     note_settlement(service.consumers.of(name, client), route.name, len(outcomes), options)
     return result_response(*render_settled(outcomes, body.receipt is not None))
 
@@ -129,7 +134,9 @@ ROUTES: Final = (
     _settlement(
         name="extend", id="extend_leases", request=ExtendRequest,
         settle=Settlements.extend,
-        options=_fields("visibility_ms", "started", "final_delivery", "draining"),
+        options=_fields(
+            "visibility_ms", "started", "final_delivery", "draining", "before_start", "at_most_once"
+        ),
         summary="Extend the visibility timeout of received messages",
     ),
 )  # fmt: skip

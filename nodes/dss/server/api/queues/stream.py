@@ -6,6 +6,7 @@
 | receive | `max`, `wait_ms`, `visibility_ms`, `provisional` | 200 `{messages}` |
 | cancel | `request`: the id of a receive; no `queue` | 200, and the receive returns no messages |
 | ack, nack, reject, release, extend | `receipts` or `receipt`, and the options as over HTTP | 200 |
+| task.result | `id`, `by`, `name`, `wait_ms` | 200, with the result in `result_json` |
 | queue.put, queue.change | `settings` | 201 or 200, the queue |
 | queue.list | `prefix`, `limit`, `cursor`, `sort`; no `queue` | 200 `{items, next, total}` |
 | all others | as over HTTP; operations.py lists them | 200 or 204 |
@@ -23,7 +24,7 @@ name the node to which it should send the queue's requests. A client may ignore 
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -41,6 +42,7 @@ from dss.server.api.queues import execution, operations, settings
 from dss.server.api.queues.listing import ListRequest, list_queues
 from dss.server.api.queues.schemas import BatchResults, parse_receipts, render_settled
 from dss.server.api.queues.settlements import SETTLEMENTS, note_settlement
+from dss.server.api.queues.stream_results import StreamResultWaits
 from dss.server.api.queues.stream_schemas import (
     CancelArgs,
     HeartbeatArgs,
@@ -50,11 +52,13 @@ from dss.server.api.queues.stream_schemas import (
     check_large_send,
     check_queue_name,
     parse_messages,
+    parse_results,
     render_received,
     render_stream_body,
 )
 from dss.server.api.queues.stream_sends import SendBatches, SendRequest
 from dss.server.api.queues.stream_settlements import BatchKey, SettlementBatches
+from dss.server.api.queues.task_schemas import ResultArgs
 from dss.server.common.internal_limits import SMALL_RESPONSE_BYTES
 from dss.server.config.scopes import QUEUE_RECEIVE
 from dss.server.core.machine import Result
@@ -76,6 +80,7 @@ _CANCEL: Final = Operation(
 )
 OPERATIONS: Final = stream_table(*operations.ROUTES, _CANCEL)
 
+_ENDING_OPS: Final = ("ack", "reject")
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -134,6 +139,7 @@ class QueueStream(StreamDispatcher):
         self._hint_checks = 0
         self._hint_due_s: dict[str, float] = {}
         self._unread_lock = asyncio.Lock()
+        self._results = StreamResultWaits(service, self)
 
     def ops(self) -> Mapping[str, Op]:
         shared: dict[str, Op] = {
@@ -149,6 +155,7 @@ class QueueStream(StreamDispatcher):
             "queue.put": self._put,
             "queue.change": self._change,
             "queue.list": self._list,
+            "task.result": self._result,
             **{op: partial(self._settle, op) for op in SETTLEMENTS},
         }
         return shared | self.with_schemas(specialized)
@@ -163,6 +170,8 @@ class QueueStream(StreamDispatcher):
             check_name(args.queue)
             self.connection.respond(request_id, 200, BatchResults([]))
             return False
+        if not self._service.partitions.has_task_records:
+            self._service.check_task_headers(messages)
         self._sends.add(args.queue, SendRequest(self, request_id, messages, single), size)
         self._hint_leader(args.queue)
         return True
@@ -189,7 +198,23 @@ class QueueStream(StreamDispatcher):
     def _settle(self, op: str, request_id: int, args: Any, size: int) -> bool:
         request = _Request(request_id, parse_receipts(args), args.receipt is not None)
         options = SETTLEMENTS[op].options(args, self._service, args.queue, self._client)
-        return self._add_to_batch((op, args.queue, options), request)
+        key = op, args.queue, options
+        if op not in _ENDING_OPS or not args.results:
+            return self._add_to_batch(key, request)
+        # A caller waits for the result, so this request is never piggybacked.
+        check_queue_name(args.queue)
+        results = parse_results(args.results, len(request.items)) or ()
+        if op == "reject":
+            self._start_batches()  # A failure must follow the record of its start.
+        on_result = partial(self._on_settled, key, [request])
+        self._settlements.add(key, request.items, on_result, results, size)
+        return True
+
+    def _result(self, request_id: int, args: ResultArgs, size: int) -> bool:
+        check_queue_name(args.queue)
+        self._results.start(request_id, args)
+        self._hint_leader(args.queue)
+        return True
 
     def _heartbeat(self, request_id: int, args: HeartbeatArgs, size: int) -> bool:
         async def store() -> Result:
@@ -231,7 +256,7 @@ class QueueStream(StreamDispatcher):
         caller = self.connection.caller
         work = execution.run(operation, self._service, queue, converted, render_stream_body, caller)
         if not operation.bulk_read:
-            return self._respond_later(request_id, work)
+            return self._respond_later(request_id, work, only_waits=op == "task.status")
 
         async def respond() -> None:
             status, page = await work
@@ -242,11 +267,15 @@ class QueueStream(StreamDispatcher):
         self.spawn([request_id], respond())
         return True
 
-    def _respond_later(self, request_id: int, work: Awaitable[Result]) -> bool:
+    def _respond_later(
+        self, request_id: int, work: Awaitable[Result], *, only_waits: bool = False
+    ) -> bool:
         async def respond() -> None:
             self.finish(request_id, *await work)
 
-        self.spawn([request_id], respond())
+        task = self.spawn([request_id], respond(), cancel_on_disconnect=only_waits)
+        if only_waits and isinstance(work, Coroutine):
+            task.add_done_callback(lambda _: work.close())  # It may be cancelled before its start.
         return True
 
     # --- batches ------------------------------------------------------------------------------
@@ -274,8 +303,14 @@ class QueueStream(StreamDispatcher):
     def after_message(self) -> None:
         """Start executing the request batches collected from one incoming WebSocket message."""
         self._sends.after_message()
-        if not self._batches:
-            return
+        if self._batches:
+            self._start_batches()
+
+    def end(self) -> None:
+        self._results.end()
+        super().end()
+
+    def _start_batches(self) -> None:
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
             op, queue, options = key

@@ -17,10 +17,12 @@ from dss.server.api.queues.schemas import (
     MessageFields,
     ReceiveRequest,
     ResultFields,
+    check_result_count,
     mixed_batch_error,
+    stored_result,
     with_options,
 )
-from dss.server.core.queues.commands import Message
+from dss.server.core.queues.commands import Message, Results
 from dss.server.core.queues.receipts import message_id, receipt
 from dss.server.services.queues.types import AnyMessage, Leased
 
@@ -183,6 +185,31 @@ def _validated_json(text: bytes, field: str, argument: str | int) -> bytes:
         field = field.format(argument)
         raise Invalid(f"field {field!r} is not JSON: {error}", field=field) from error
     return text.strip()
+
+
+def parse_results(items: Sequence[StreamResult | None], receipts: int) -> Results | None:
+    """Return the results of an ack or a reject, or None if it has none.
+
+    Raises:
+        Invalid: a result is not JSON, or their number is wrong.
+        TooLarge: the results are too large.
+    """
+    check_result_count(len(items), receipts)
+    values = [item.value_json for item in items if item is not None]
+    if (size := sum(map(len, values))) > BODY_BYTES_MAX:
+        raise TooLarge(
+            f"the results have {size:,} bytes, and at most {BODY_BYTES_MAX:,} are allowed in one "
+            "request. Store a larger result elsewhere, and return a reference",
+            limit=BODY_BYTES_MAX,
+        )
+    try:
+        for value in values:
+            _check_json(value)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise Invalid(f"field 'results': a value is not JSON: {error}", field="results") from error
+    return (
+        tuple([item and stored_result(item.value_json, item) for item in items]) if values else None
+    )
 
 
 def render_stream_body(body: bytes, base64: bool) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """The operations that look up a task by its id, cancel it, run it again, and search the history."""
 
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -22,6 +23,9 @@ from dss.server.api.queues.execution import (
     serve,
 )
 from dss.server.api.queues.task_schemas import (
+    LOOKUP_QUERY,
+    CancelledTasks,
+    CancelManyRequest,
     CancelTaskRequest,
     HistoryEntry,
     HistoryPage,
@@ -29,26 +33,33 @@ from dss.server.api.queues.task_schemas import (
     Rerun,
     RerunTaskRequest,
     StatusRequest,
+    TaskId,
 )
 from dss.server.api.queues.task_status import (
     TaskStatus,
     describe,
     describe_known,
-    notifications_for,
-    outdated_result_key,
     without_contents,
 )
-from dss.server.config.scopes import QUEUE_DESCRIBE, QUEUE_MANAGE, QUEUE_PEEK
+from dss.server.config.scopes import (
+    CACHE_WRITE,
+    QUEUE_DESCRIBE,
+    QUEUE_MANAGE,
+    QUEUE_PEEK,
+    QUEUE_SEND,
+)
 from dss.server.core.machine import Result
-from dss.server.core.queues.endings import CANCELLED
+from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.records import key_hash
 from dss.server.core.queues.search import Filter
 from dss.server.core.queues.whereabouts import TaskFilter
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.admin.peek import PeekRequest
 from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.tasks.bulk_cancellations import Conditions
 from dss.server.services.queues.tasks.lookups import Stored
-from dss.server.services.queues.tasks.situations import Situation, stored_state
+from dss.server.services.queues.tasks.notifier import Rights, outdated_result_key
+from dss.server.services.queues.tasks.situations import Situation, situation_of
 
 _BODY_PREVIEW_BYTES: Final = 200
 
@@ -56,13 +67,31 @@ _BODY_PREVIEW_BYTES: Final = 200
 async def _status(
     service: QueueService, queue: str, args: StatusRequest, _: BodyRenderer
 ) -> Result:
-    look_up = service.situations.of if args.heartbeats else service.situations.of_stored
-    situation = await look_up(await service.get(queue), args.id, args.by)
+    situation = await service.situations.wait(queue, args.id, args.by, args.name, args.wait_ms)
+    if args.heartbeats:
+        await _add_attempts(service, queue, situation, args)
     status = await describe(service, queue, situation)
     if args.notifications:
-        status.notifications = notifications_for(service, queue, situation.item)
+        status.notifications = service.notifier.notifications_for(queue, situation.item)
         status.result_key = outdated_result_key(queue, situation.item)
     return 200, status
+
+
+async def _add_attempts(
+    service: QueueService, queue: str, situation: Situation, args: TaskId
+) -> None:
+    may_be_forgotten = args.name is None and service.situations.may_be_task_id(args.id, args.by)
+    await service.attempts.add_to(queue, situation, args.id if may_be_forgotten else "")
+
+
+async def _look_up(service: QueueService, entry: QueueEntry, args: TaskId) -> Situation:
+    situation = await service.situations.of(entry, args.id, args.by, args.name)
+    await _add_attempts(service, entry.name, situation, args)
+    return situation
+
+
+def _rights(caller: Caller) -> Rights:
+    return Rights(partial(caller.may, CACHE_WRITE), partial(caller.may, QUEUE_SEND))
 
 
 def _may_peek(status: TaskStatus, caller: Caller, queue: str) -> bool:
@@ -82,26 +111,47 @@ def _visible_history(page: HistoryPage, caller: Caller, queue: str) -> HistoryPa
 
 
 async def _cancel(
-    service: QueueService, queue: str, args: CancelTaskRequest, _: BodyRenderer
+    service: QueueService, queue: str, args: CancelTaskRequest, caller: Caller
 ) -> Result:
     entry = await service.get(queue)
-    found = await service.situations.of(entry, args.id, args.by)
-    situation = await service.task_actions.cancel(entry, found, args.wait_ms, leased=args.leased)
+    found = await _look_up(service, entry, args)
+    situation, notifications, not_notified = await service.cancellations.cancel(
+        entry, found, args.wait_ms, _rights(caller), leased=args.leased, state=args.state
+    )
     status = await describe(service, queue, situation)
-    may_be_rerun = found.outcome == CANCELLED and found.task_id and found.item is not None
-    if may_be_rerun and await service.situations.of_newer_message(entry, found) is not None:
-        return 200, status  # The rerun has the same task id, so notifications would fail it.
-    if situation.outcome == CANCELLED:  # A worker notifies the callers of a task that it stops.
-        status.notifications = notifications_for(service, queue, situation.item)
+    if notifications is not None:
+        status.ends_workflow = notifications.ends_workflow
+    if not_notified:
+        # A client of 0.4.0 executes them itself, which also works with cache nodes of 0.4.0.
+        status.not_notified, status.notifications = not_notified, notifications
     return 200, status
 
 
+async def _cancel_many(
+    service: QueueService, queue: str, args: CancelManyRequest, caller: Caller
+) -> Result:
+    search = (args.search or "").strip()
+    has_condition = bool(args.name or args.key is not None or args.state or search)
+    if args.search is not None and not search:
+        raise Invalid("field 'search' is empty: leave it out", field="search")
+    if has_condition == args.all:
+        raise Invalid(
+            "give either conditions ('name', 'key', 'state', 'search') or 'all': true", field="all"
+        )
+    conditions = Conditions(args.name, args.key, args.state, search, not args.substring)
+    tally = await service.cancel_many(queue, conditions, args.wait_ms, _rights(caller))
+    return 200, CancelledTasks(**msgspec.structs.asdict(tally))
+
+
 async def _rerun(
-    service: QueueService, queue: str, args: RerunTaskRequest, _: BodyRenderer
+    service: QueueService, queue: str, args: RerunTaskRequest, caller: Caller
 ) -> Result:
     entry = await service.get(queue)
-    situation = await service.situations.of(entry, args.id, args.by)
-    return 200, Rerun(await service.task_actions.rerun(entry, situation, args.dedup_id))
+    situation = await _look_up(service, entry, args)
+    message_id, failure = await service.reruns.rerun(
+        entry, situation, args.dedup_id, _rights(caller)
+    )
+    return 200, Rerun(message_id, situation.task_id or None, failure)
 
 
 async def _history(
@@ -133,29 +183,22 @@ def _history_entry(service: QueueService, queue: str, item: PeekedItem) -> Histo
     holder, entry = queue, service.known(queue)
     if item.state not in ("ended", "dead") and entry is not None:
         holder = entry.settings.dead_letter_queue or ""
-    stored = Stored(item, holder)
-    situation = Situation(stored_state(queue, stored), item.id, stored)
+    stored = Stored(item, holder, partition=item.partition, sequence=item.sequence)
+    situation = situation_of(queue, stored)
     fields = msgspec.structs.asdict(describe_known(queue, situation, service.unix_ms()))
     preview = None if item.task else item.body.decode(errors="replace")
     return HistoryEntry(**fields, body_preview=preview)
 
 
-_ID_QUERY: Final = (
-    "The message's id, or the id that Celery, Dramatiq or Django has given to its task"
-)
 _STATUS_QUERY: Final = {
-    "id": _ID_QUERY,
-    "by": "`message` or `task`, if the id's form could be of either kind",
-    "name": "The task's name. A task with another name is `unknown`",
-    "wait_ms": "How long to wait for the task's end, up to 30,000; default 0",
-    "notifications": "`true` to get the notifications that a cancellation would return, and "
-    "the `result_key` for a rerun",
-    "heartbeats": "`false` to read only the task's message, and never wait for a worker's report",
+    **LOOKUP_QUERY,
+    "notifications": "For clients of 0.4.0, which complete a cancellation or a rerun themselves",
+    "heartbeats": "`false` to omit what only workers report, such as the progress",
 }
 _HISTORY_QUERY: Final = {
     "limit": "The page size, 1 to 1,000; default 100",
     "cursor": "The `next` cursor of the previous page",
-    "id": _ID_QUERY,
+    "id": LOOKUP_QUERY["id"],
     "name": "Only the tasks with exactly this name",
     **SEARCH_QUERY,
     "key": "Only the messages with this key",
@@ -168,20 +211,28 @@ ROUTES: Final = (
     Route(
         name="task.status", id="get_task_status", method="GET", path=f"{QUEUE_PATH}/tasks/status",
         handler=serve, execute=_status, permission=on_queue(QUEUE_DESCRIBE),
-        redact=_visible_status,
+        waits=True, redact=_visible_status,
         query=_STATUS_QUERY, query_types=StatusRequest, response=TaskStatus, errors=READ_ERRORS,
         summary="Get the state of a task by its id",
     ),
     Route(
         name="task.cancel", id="cancel_task", method="POST", path=f"{QUEUE_PATH}/tasks/cancel",
         handler=serve, execute=_cancel, permission=on_queue(QUEUE_MANAGE), waits=True,
-        audit_event=TASK_CANCELLED, redact=_visible_status,
+        takes_caller=True, audit_event=TASK_CANCELLED, redact=_visible_status,
         request=CancelTaskRequest, response=TaskStatus, errors=WRITE_ERRORS,
         summary="Cancel a task, whether it waits or runs",
     ),
     Route(
+        name="task.cancel_many", id="cancel_tasks",
+        method="POST", path=f"{QUEUE_PATH}/tasks/cancel-many",
+        handler=serve, execute=_cancel_many, permission=on_queue(QUEUE_MANAGE), waits=True,
+        takes_caller=True, audit_event="tasks_cancelled",
+        request=CancelManyRequest, response=CancelledTasks, errors=WRITE_ERRORS,
+        summary="Cancel all unfinished tasks that meet some conditions",
+    ),
+    Route(
         name="task.rerun", id="rerun_task", method="POST", path=f"{QUEUE_PATH}/tasks/rerun",
-        handler=serve, execute=_rerun, permission=on_queue(QUEUE_MANAGE),
+        handler=serve, execute=_rerun, permission=on_queue(QUEUE_MANAGE), takes_caller=True,
         request=RerunTaskRequest, response=Rerun, errors=WRITE_ERRORS,
         summary="Run an ended task again",
     ),

@@ -13,6 +13,12 @@ from dss.server.services.queues.tasks.situations import IdKind
 
 CANCEL_WAIT_MS_DEFAULT: Final = 10_000
 """Two heartbeats, and the five seconds in which a task's subprocesses are stopped."""
+LOOKUP_QUERY: Final = {
+    "id": "The id of the task, or of its message",
+    "by": "`message` or `task`, if the id's form could be of either kind",
+    "name": "The task's name. A task with another name is `unknown`",
+    "wait_ms": "How long to wait for the task's end, up to 30,000; default 0",
+}
 
 _TaskText = Annotated[str, msgspec.Meta(min_length=1, max_length=TASK_TEXT_CHARS_MAX)]
 _UnixMs = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]

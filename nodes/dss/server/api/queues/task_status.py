@@ -8,20 +8,18 @@ import msgspec
 
 from dss.base.error_text import TIMEOUT_REASON_START
 from dss.base.task_formats import (
-    REPLY_TO_HEADER,
     Notifications,
-    celery_notifications,
-    celery_result_key,
-    dramatiq_result_key,
-    worker_notifications,
-    worker_result_key,
 )
+from dss.base.task_states import UNFINISHED
 from dss.server.api.queues.waiting import RELEASES, Waiting, prefetched_by, reason_of
 from dss.server.core.queues.endings import CANCELLED, STARTED
+from dss.server.core.queues.records import CAUSES
+from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.task_records import TaskRecord
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.task_views import TaskView
-from dss.server.services.queues.tasks.situations import UNFINISHED, Situation
+from dss.server.services.queues.tasks.situations import Situation
 
 _TYPED_REASON: Final = re.compile(r"([A-Za-z_][\w.]{0,199})(?:: (.*))?", re.DOTALL)
 """Matches a reason as the SDK formats an exception."""
@@ -41,6 +39,8 @@ class TaskError(msgspec.Struct, frozen=True, omit_defaults=True):
     """The name of the exception's class. Absent if no exception has caused the failure."""
     traceback: str | None = None
     """The stack of the error, if the worker has reported one."""
+    reason: str | None = None
+    """The whole text that the worker has reported. Only a task's result has this field."""
 
 
 class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -129,17 +129,26 @@ async def describe(service: QueueService, queue: str, situation: Situation) -> T
 
 def describe_known(queue: str, situation: Situation, now_ms: int) -> TaskStatus:
     """Describe a task's situation as far as that needs no request."""
-    status = TaskStatus(state=situation.state)
+    status = TaskStatus(state=situation.state.value)
     if situation.state == "unknown":
         return status
     stored, worker, attempt = situation.stored, situation.worker, situation.attempt
     status.id = situation.id or None
+    status.task_id = situation.task_id or None
+    status.name = situation.name or None
     status.ended_at_ms = stored.ended_at_ms or None
     status.location = stored.moved_to or None
     if stored.item is not None:
         _add_message(status, stored.item, now_ms)
         if stored.item.state == "dead" or stored.holder != queue:
             status.location = stored.holder
+    else:
+        if stored.kept is not None:
+            status.task, status.key = stored.kept.task, stored.kept.key
+        elif stored.framework and stored.name:
+            status.task = TaskView(stored.framework, stored.name, status.task_id)  # type: ignore[arg-type]
+        if stored.record is not None:
+            add_record(status, stored.record)
     if situation.outcome == STARTED:
         status.started_at_ms = status.ended_at_ms
     if (last := situation.last) is not None:
@@ -178,14 +187,34 @@ def _add_message(status: TaskStatus, item: PeekedItem, now_ms: int) -> None:
     status.ended_at_ms = life.ended_at_ms or None
     if item.state == "delayed" and item.due_ms is not None:
         status.due_at_ms = now_ms + item.due_ms
-    if report is not None and report.host:
-        status.worker = f"{report.host}:{report.pid}" if report.pid else report.host
+    status.worker = _process(report)
     cause, reason = item.retried or (item.cause, item.reason)
     if cause or reason:
-        text = reason or _REASONS_OF_CAUSES.get(cause or "", cause or "")
-        status.error = _error(text, report.traceback if report and cause != "expired" else "")
+        status.error = _failure(cause, reason, report)
     elif item.task is not None and item.task.error:
         status.error = _error(item.task.error, "")
+
+
+def add_record(response: Any, record: TaskRecord) -> None:
+    """Copy an ended record's fields to a `TaskStatus` or a `TaskResult`."""
+    response.attempts = record.attempts
+    response.sent_at_ms = record.sent_at_ms
+    response.started_at_ms = record.started_at_ms or None
+    response.ended_at_ms = record.ended_at_ms
+    response.worker = _process(record.report)
+    if record.cause or record.reason:
+        response.error = _failure(CAUSES[record.cause], record.reason, record.report)
+
+
+def _process(report: FailureReport | None) -> str | None:
+    if report is None or not report.host:
+        return None
+    return f"{report.host}:{report.pid}" if report.pid else report.host
+
+
+def _failure(cause: str | None, reason: str | None, report: FailureReport | None) -> TaskError:
+    text = reason or _REASONS_OF_CAUSES.get(cause or "", cause or "")
+    return _error(text, report.traceback if report and cause != "expired" else "")
 
 
 def _error(reason: str, traceback: str) -> TaskError:
@@ -196,32 +225,3 @@ def _error(reason: str, traceback: str) -> TaskError:
     if found is not None and (traceback or found[1].rpartition(".")[2][:1].isupper()):
         return TaskError(found[2] or "", found[1], traceback or None)
     return TaskError(reason, None, traceback or None)
-
-
-def notifications_for(
-    service: QueueService, queue: str, item: PeekedItem | None
-) -> Notifications | None:
-    """Return what notifies the callers of a message's task if no worker finishes the task."""
-    if item is None or (task := item.task) is None or not task.id or task.framework == "dramatiq":
-        return None
-    origin, now_s = item.source or queue, service.unix_ms() / 1_000
-    if task.framework != "celery":
-        return worker_notifications(origin, item.id, now_s)
-    entry = service.known(origin)
-    return celery_notifications(
-        origin, task.name, task.id, item.headers or {}, item.body, now_s,
-        is_ordered=entry is not None and entry.settings.ordered,
-    )  # fmt: skip
-
-
-def outdated_result_key(queue: str, item: PeekedItem | None) -> str | None:
-    """Return the cache key of the result that callers would mistake for that of a rerun."""
-    if item is None or (task := item.task) is None or not task.id:
-        return None
-    origin, headers = item.source or queue, item.headers or {}
-    if task.framework == "celery" and REPLY_TO_HEADER not in headers:
-        return celery_result_key(origin, headers, task.id)
-    if task.framework == "dramatiq":
-        return dramatiq_result_key(f"{origin.rpartition('/')[0]}/", task.name, task.id)
-    # The caller of a `Worker` task waits by message id, so it never confuses two messages.
-    return worker_result_key(origin, item.id) if task.framework == "django" else None

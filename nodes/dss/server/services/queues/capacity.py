@@ -7,6 +7,7 @@ A node divides its memory limit as follows:
     the Raft logs         1/8, at most LOG_BUDGET_BYTES_MAX (engine/log_budget.py)
     requests in flight    1/8
     buffered payloads     half as much as the logs (engine/payloads.py)
+    ended records         5/32, at most a third of what they would otherwise leave to messages
     capacity              the rest: the indexes of all partitions, plus a snapshot of the largest
                           (engine/snapshotter.py).
 
@@ -20,6 +21,7 @@ does not fall reliably when messages are deleted. The RSS corrects that estimate
 
 On disk, sends must leave DISK_RESERVE_BYTES free (at most 1/8 of the volume), plus the space to
 rewrite every snapshot. Payloads in files are not part of any snapshot, so they count only once.
+Ended records may take a third of the remaining space (tasks/record_budget.py).
 """
 
 import asyncio
@@ -70,6 +72,11 @@ AMPLE_MEASUREMENT_TTL_S: Final = 0.1
 store in this time. A measurement visits every non-empty partition, and costs more than a send.
 """
 HOUSEKEEPING_EVERY_S: Final = 1.0
+RECORD_MEMORY_SHARE: Final = 5 / 32
+"""The part of the memory limit that is reserved for ended records: 80 of 512 MiB."""
+RECORD_DIVISOR: Final = 3
+"""Records get at most this fraction of the memory for state, and of the disk."""
+_NO_RECORDS: Final = Usage(0, 1)
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -86,6 +93,9 @@ class Report(msgspec.Struct, frozen=True):
     """The part of the used memory that is reserved for a snapshot of the largest partition."""
     queues_bytes: int = 0
     """The memory of the queues themselves, by which the capacity has been reduced."""
+    record_memory: Usage = _NO_RECORDS
+    record_disk: Usage = _NO_RECORDS
+    """The budgets for ended records, which `memory` and `disk` do not count as used."""
 
     @property
     def free(self) -> int:
@@ -120,6 +130,8 @@ class Capacity:
         self._loop = asyncio.get_running_loop()
         self._own: Report | None = None
         self._measure_at_s = 0.0
+        self._checked_records: Report | None = None
+        self._has_tight_records = False
         self.largest_copy = 0
         """The memory that a snapshot of the largest partition needed, at the last measurement."""
         self._unexplained = 0
@@ -162,6 +174,18 @@ class Capacity:
         """Return the usage of this node and of all connected peers."""
         return [self.own(), *self._peers.values()]
 
+    def has_tight_records(self) -> bool:
+        """Return True if any node has used half of a budget for records."""
+        own = self.own()
+        if own is not self._checked_records:
+            self._checked_records = own
+            self._has_tight_records = any(
+                2 * usage.used > usage.capacity
+                for report in self.reports()
+                for usage in (report.record_memory, report.record_disk)
+            )
+        return self._has_tight_records
+
     def check_new_queue(self) -> None:
         """Raise Overloaded if another queue would leave a node without memory for messages."""
         for report in self.reports():
@@ -182,30 +206,39 @@ class Capacity:
         copy_bytes = [machine.copy_bytes for machine in machines]
         self.largest_copy = self.resources.snapshot_bytes = max(copy_bytes, default=0)
         reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // DISK_RESERVE_DIVISOR)
-        stored = sum(machine.payload_bytes for machine in machines)
-        disk_free = self.resources.disk_free - reserve - sum(copy_bytes)
+        record_memory = sum(machine.record_totals.memory for machine in machines)
+        record_disk = sum(machine.record_totals.disk for machine in machines)
+        stored = sum(machine.payload_bytes for machine in machines) - record_disk
+        disk_free = self.resources.disk_free - reserve - sum(copy_bytes) - record_memory
         disk = Usage(stored, max(0, stored + disk_free))
+        usable_disk = max(0, stored + record_disk + disk_free)
+        records = Usage(record_memory, record_memory_budget(self.resources))
         return Report(
             self._me,
-            self._memory(machines, census.has_buffers, overhead),
+            self._memory(machines, census.has_buffers, overhead, records),
             disk,
             self._largest[0],
             self._largest[1],
             self.largest_copy,
             overhead,
+            records,
+            Usage(record_disk, usable_disk // RECORD_DIVISOR),
         )
 
-    def _memory(self, machines: list[QueueMachine], has_buffers: bool, overhead: int) -> Usage:
+    def _memory(
+        self, machines: list[QueueMachine], has_buffers: bool, overhead: int, records: Usage
+    ) -> Usage:
         limit, resident = self.resources.memory_limit, self.resources.resident
         logs, requests = self._consensus.log_bytes(), request_budget(limit)
         stored = sum(machine.memory_bytes for machine in machines)
         spilling = [machine.payloads.memory for machine in machines if machine.can_spill]
         buffers = log_budget(limit) // PAYLOAD_BUFFER_DIVISOR if has_buffers else 0
         base = NODE_BASE_BYTES + self.resources.reserved + overhead
-        capacity = max(STATE_BYTES_MIN, self.resources.state_budget - buffers) - overhead
+        budget = self.resources.state_budget - buffers - records.capacity
+        capacity = max(STATE_BYTES_MIN, budget) - overhead
         used = stored - min(buffers, sum(spilling)) + self.largest_copy
         used += max(0, logs - log_budget(limit))
-        self._unexplained = max(0, resident - base - logs - stored)
+        self._unexplained = max(0, resident - base - logs - stored - records.used)
         # A long backup also looks like fragmentation, so this alone never blocks small queues.
         capacity = max(capacity - min(self._unexplained_history), min(capacity, used), MIB)
         return Usage(max(used, capacity - (limit - requests - resident)), capacity)
@@ -250,6 +283,12 @@ class Capacity:
             self._peers.pop(node_id, None)
 
 
+def record_memory_budget(resources: Resources) -> int:
+    """Return the memory that a node reserves for ended records."""
+    share = int(RECORD_MEMORY_SHARE * resources.memory_limit)
+    return min(share, resources.state_budget // RECORD_DIVISOR)
+
+
 def _largest(sizes: Counter[str]) -> str:
     return max(sizes, key=sizes.__getitem__, default="")
 
@@ -260,4 +299,10 @@ def _differs(sent: Report | None, now: Report) -> bool:
         or (sent.largest_queue, sent.largest_on_disk) != (now.largest_queue, now.largest_on_disk)
         or abs(sent.memory.free - now.memory.free) >= REPORT_STEP_BYTES
         or abs(sent.disk.free - now.disk.free) >= max(REPORT_STEP_BYTES, now.disk.free // 100)
+        or _percent(sent.record_memory) != _percent(now.record_memory)
+        or _percent(sent.record_disk) != _percent(now.record_disk)
     )
+
+
+def _percent(usage: Usage) -> int:
+    return 100 * usage.used // max(1, usage.capacity)

@@ -102,6 +102,34 @@ def register(registry: Registry, service: QueueService) -> None:
         lambda: {(name,): count for name, count in service.admission.refused.items()},
         ("resource",),
     )
+    registry.gauge(
+        "dss_queue_records",
+        "Records of ended tasks in the partitions that this node leads.",
+        lambda: _by_queue(service, _records),
+        ("queue",),
+    )
+    registry.gauge(
+        "dss_queue_records_used_bytes",
+        "How much of this node's capacity for the records and results of ended tasks is in use.",
+        lambda: {(name,): usage.used for name, usage in _record_usages(service).items()},
+        ("resource",),
+    )
+    registry.gauge(
+        "dss_queue_records_capacity_bytes",
+        "This node's memory and disk capacity for them. At 90%, tasks with results are refused.",
+        lambda: {(name,): usage.capacity for name, usage in _record_usages(service).items()},
+        ("resource",),
+    )
+    registry.counter_callback(
+        "dss_queue_results_full_total",
+        "Send attempts that this node refused as a leader because their results would not fit.",
+        lambda: service.record_budget.refused,
+    )
+    registry.gauge(
+        "dss_queue_task_waiters",
+        "Requests that wait on this node for the end of a task.",
+        lambda: service.waiters.count,
+    )
     registry.counter_callback(
         "dss_queue_unreadable_total",
         "Deliveries that failed because no replica supplied an intact payload.",
@@ -160,6 +188,11 @@ def _bytes(led: _Led, queue: str) -> Samples:
     return {(queue,): sum([machine.size(queue) for machine in led])}
 
 
+def _records(led: _Led, queue: str) -> Samples:
+    count = sum([machine.records_of(queue).records for machine in led if machine.was_used(queue)])
+    return {(queue,): count} if count else {}
+
+
 def _ready_age(led: _Led, queue: str) -> Samples:
     ages_ms = [
         log_ms - since_ms
@@ -177,6 +210,11 @@ def _consumers(service: QueueService) -> Iterator[Samples]:
 def _usages(service: QueueService) -> dict[str, Usage]:
     own = service.capacity.own()
     return {"memory": own.memory, "disk": own.disk}
+
+
+def _record_usages(service: QueueService) -> dict[str, Usage]:
+    own = service.capacity.own()
+    return {"memory": own.record_memory, "disk": own.record_disk}
 
 
 def _counter(service: QueueService, name: str) -> Callable[[], Samples]:

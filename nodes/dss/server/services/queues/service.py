@@ -10,11 +10,13 @@ from typing import Any
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.base.heartbeats import Heartbeat, Interruptions
 from dss.base.limits import MIB
+from dss.base.task_ids import ID_HEADER, KIND_HEADER
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.metadata.commands import QueueEntry
-from dss.server.core.queues.commands import Delivered, QueueSettings
+from dss.server.core.queues.commands import Delivered, MessageWithOptions, QueueSettings
+from dss.server.core.queues.machine import QueueMachine
 from dss.server.engine.ports import Consensus, Seeds
-from dss.server.observe.resources import Resources
+from dss.server.observe.resources import Resources, request_budget
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.admin.busiest_keys import BusiestKeys
@@ -50,11 +52,17 @@ from dss.server.services.queues.send.queue_limits import QueueLimits
 from dss.server.services.queues.send.request_limits import limit_requests
 from dss.server.services.queues.send.sender import OnSent, Sender
 from dss.server.services.queues.send.unique_tasks import UniqueTasks
-from dss.server.services.queues.tasks.actions import Actions
+from dss.server.services.queues.tasks.attempts import Attempts
+from dss.server.services.queues.tasks.bulk_cancellations import BulkCancellation, Conditions, Tally
+from dss.server.services.queues.tasks.cancellations import Cancellations
 from dss.server.services.queues.tasks.lookups import Lookups
-from dss.server.services.queues.tasks.retry_holds import RetryHolds
+from dss.server.services.queues.tasks.notifier import Notifier, Rights
+from dss.server.services.queues.tasks.record_budget import RecordBudget
+from dss.server.services.queues.tasks.reruns import Reruns
+from dss.server.services.queues.tasks.result_reads import ResultReads
 from dss.server.services.queues.tasks.situations import Situations
 from dss.server.services.queues.tasks.upkeep import Upkeep
+from dss.server.services.queues.tasks.waiters import Waiters
 from dss.server.services.queues.types import (
     AnyMessage,
     Counts,
@@ -95,7 +103,9 @@ class QueueService:
         self.capacity = Capacity(
             consensus, transport, partitions, resources, config.node_id, lambda: view.queue_nodes
         )
-        admission = self.admission = Admission(self.capacity, partitions, refusal)
+        self.record_budget = RecordBudget(partitions, self.capacity)
+        admission = Admission(self.capacity, partitions, self.record_budget, refusal)
+        self.admission = admission
         consensus.set_admission(admission)
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)
         self.polls = Polls(transport, lambda: view.queue_nodes)
@@ -131,6 +141,7 @@ class QueueService:
             self._maintenance.used,
             admission.limit_reason,
             self._downlinks.confirm,
+            self.record_budget.before_results,
         )
         self._statistics = Statistics(transport, partitions, self._layout)
         self.history = History(consensus, transport, partitions, lambda: view.queue_nodes)
@@ -164,17 +175,22 @@ class QueueService:
             self._limits,
             UniqueTasks(partitions, self.payloads),
         )
-        self._retry_holds = RetryHolds(transport, view, self._sender)
         self._peeker = Peeker(transport, self.partitions, self.payloads)
-        self._lookups = Lookups(
-            transport, view, partitions, self.payloads, self._peeker, self.workers, self.finished
+        self.waiters = Waiters(request_budget(resources.memory_limit) // 2)
+        self.result_reads = ResultReads(partitions, self.waiters)
+        self._lookups = Lookups(transport, partitions, self.payloads, self._peeker, self.waiters)
+        situations = self.situations = Situations(self._lookups, partitions, self._registry.get)
+        self.attempts = Attempts(transport, view, self.workers, self.finished, self.unix_ms)
+        notifier = self.notifier = Notifier(transport, view, self.send, self.unix_ms)
+        self.cancellations = Cancellations(
+            partitions, situations, self.attempts, self.workers, self.finished, notifier
         )
-        self.situations = Situations(self._lookups, lambda: partitions.count, self.unix_ms)
-        self.task_actions = Actions(
-            partitions, self.situations, self.workers, self.finished, self.management,
-            self._retry_holds, self.send,
-        )  # fmt: skip
-        self._upkeep = Upkeep(partitions, self.capacity, self.workers)
+        self.reruns = Reruns(
+            partitions, situations, self.attempts, self.management, notifier, self.send
+        )
+        self._upkeep = Upkeep(partitions, view, self.capacity, self.workers, situations, notifier)
+        partitions.on_ended = self._tasks_ended
+        partitions.on_step_down = self._stepped_down
         self.shared_reasons: dict[str, tuple[float, Any]] = {}
         """When each queue's last explanation of its backlog expires, and that explanation."""
         self.busiest_keys = BusiestKeys(transport, partitions, self.payloads)
@@ -191,7 +207,8 @@ class QueueService:
         self._receiver.start()
         self._peeker.start()
         self._lookups.start()
-        self._retry_holds.start()
+        self.attempts.start()
+        self.record_budget.start()
         self._upkeep.start()
         self._letters.start()
         self.busiest_keys.start()
@@ -209,14 +226,16 @@ class QueueService:
         self._reconciler.start()
         self._leaders.start()
         self.moves.start()
-        self._view.on_change(self._forget_counts)
+        self._view.on_change(self._forget_deleted_queues)
 
     async def stop(self) -> None:
         """Stop the background tasks, and end all long polls."""
         self.capacity.stop()
         self._maintenance.stop()
         self._upkeep.stop()
-        self.task_actions.stop()
+        self.record_budget.stop()
+        self.waiters.stop()
+        self.result_reads.stop()
         self._reconciler.stop()
         self._leaders.stop()
         self.polls.stop()
@@ -337,8 +356,15 @@ class QueueService:
         if self._view.unconfirmed:
             raise Unavailable(self._view.unconfirmed, retry_after_ms=1_000)
         self._maintenance.before_send(entry)
-        messages = self._retry_holds.apply(queue, messages)
         return await self._count_sent(queue, self._sender.send(entry, messages))
+
+    def check_task_headers(self, messages: Sequence[AnyMessage]) -> None:
+        """Raise if a message has a task id that the partitions would not index yet."""
+        for message in messages:
+            content = message.message if isinstance(message, MessageWithOptions) else message
+            if content.headers and ID_HEADER in content.headers and KIND_HEADER in content.headers:
+                self.partitions.require_task_records()
+                return
 
     def try_send(self, queue: str, messages: Sequence[AnyMessage], on_sent: OnSent) -> bool:
         """Do as `send` without a task. Return False instead if the send may have to wait."""
@@ -354,7 +380,7 @@ class QueueService:
             else:
                 on_sent(self._count_sent(queue, sent))
 
-        return self._sender.try_send(entry, self._retry_holds.apply(queue, messages), count)
+        return self._sender.try_send(entry, messages, count)
 
     async def _count_sent(
         self, queue: str, sending: Awaitable[Sequence[Outcome]]
@@ -432,6 +458,26 @@ class QueueService:
     def _release_orphaned(self, queue: str, partition: int, messages: list[Delivered]) -> None:
         self.release_undelivered(queue, [Leased(partition, one) for one in messages])
 
+    # --- tasks --------------------------------------------------------------------------
+
+    async def cancel_many(
+        self, queue: str, conditions: Conditions, wait_ms: int, rights: Rights
+    ) -> Tally:
+        """Cancel the tasks that meet `conditions`, and wait up to `wait_ms` for the leased ones."""
+        cancellation = BulkCancellation(
+            self.partitions, self._peeker, self.situations, self.cancellations, self.notifier,
+            await self.get(queue), conditions, rights,
+        )  # fmt: skip
+        return await cancellation.run(wait_ms)
+
+    def _tasks_ended(self, machine: QueueMachine) -> None:
+        if machine.cancelled_later:
+            self._upkeep.complete_later(machine)
+        self.waiters.wake_ended(machine)
+
+    def _stepped_down(self, partition: int) -> None:
+        self.waiters.wake_where(lambda waiter: waiter.machine.partition == partition)
+
     # --- dead letters -------------------------------------------------------------------
 
     async def dead_letters(
@@ -476,7 +522,8 @@ class QueueService:
         entry = self._view.queues.get(queue)
         return self.partitions.layout(entry) if entry is not None and self._view.table else ()
 
-    def _forget_counts(self) -> None:
+    def _forget_deleted_queues(self) -> None:
         for name in [name for name in self.counts if name not in self._view.queues]:
             del self.counts[name]
         self.shared_reasons.clear()
+        self.waiters.wake_where(lambda waiter: waiter.queue not in self._view.queues)

@@ -28,25 +28,38 @@ _STATUS: Final = {
     "worker": "mail-2:4711",
 }  # fmt: skip
 _ENDED: Final = {**_STATUS, "ended_at_ms": 1_790_000_004_000}
+_TALLY: Final = {
+    "cancelled": 82, "cancelling": 1, "finished": 0, "ended_workflows": 0, "not_notified": 0,
+}  # fmt: skip
 
 OPERATIONS: Final = {
     "GET /v1/queues/{name}/tasks/status": OperationDoc(
-        "Without a history, a queue remembers only the state and the time of its latest ends. A "
-        "token without `queue.peek` gets no arguments, progress or errors.",
+        "The arguments of an ended task need a history. A token without `queue.peek` gets no "
+        "arguments, progress or errors. `name` and `wait_ms` need feature level 8.",
         {200: Reply("The task's state.", {"state": "running", **_STATUS, "progress": 0.4})},
     ),
     "POST /v1/queues/{name}/tasks/cancel": OperationDoc(
         "A waiting task ends at once. A running one is interrupted, and is not retried. Check "
         "`state` in the response, because the task may have ended first, or may still be running. "
-        "Then execute any `notifications`. The request is safe to retry.",
+        "The request is safe to retry, and then completes what `not_notified` reports.",
         {200: Reply("The task's state after the cancellation.", {"state": "cancelled", **_ENDED})},
         request={"id": "7-1042"},
-        errors={409: "`leased`: a worker has the task, and the request's `leased` is false."},
+        errors={409: "`leased`, `started` or `not_running`: the request excludes this state."},
+    ),
+    "POST /v1/queues/{name}/tasks/cancel-many": OperationDoc(
+        "The queue delivers nothing until all matches are cancelled or marked. Tasks that are sent "
+        "meanwhile may stay. The request is safe to retry.",
+        {200: Reply("What has become of the tasks.", _TALLY)},
+        request={"name": "export"},
+    ),
+    "GET /v1/queues/{name}/tasks/result": OperationDoc(
+        "A token with a scope needs `cache.read` on `dss/results/QUEUE/`, and for a Django task "
+        "also on `dss/django-tasks/QUEUE/`.",
+        {200: Reply("The task's state.", {"state": "succeeded", "id": "7-1042", "result": 3})},
     ),
     "POST /v1/queues/{name}/tasks/rerun": OperationDoc(
         "An entry of the history is sent as a new message, with the same body, headers, key and "
-        "priority. A dead letter is redriven. Callers get the task's earlier result until the new "
-        "run starts, unless the client deletes the `result_key` of the task's status.",
+        "priority. A dead letter is redriven. The node deletes the task's earlier result.",
         {200: Reply("The task is in the queue again.", {"id": "7-1077"})},
         request={"id": "7-1042"},
         errors={409: "`not_ended`, `not_stored`, or `moved` to a dead-letter queue."},

@@ -294,6 +294,8 @@ class Maintenance:
         now_s = asyncio.get_running_loop().time()
         never, machines = (0, self._started_s), self._partitions.machines.values()
         for entry in filter(None, map(self._view.queues.get, names)):
-            if _expires_if_empty(entry) and any(one.counts(entry.name) for one in machines):
+            is_needed = _expires_if_empty(entry) and any(one.counts(entry.name) for one in machines)
+            # Deleting a queue would delete its results before their TTL.
+            if is_needed or any(one.has_results(entry.name) for one in machines):
                 self.used(entry)
         return [round(1_000 * (now_s - self._used.get(name, never)[1])) for name in names]

@@ -20,8 +20,8 @@ _Figures = dict[int, dict[str, int]]
 """One statistic, by partition and queue. A queue without messages is omitted."""
 
 _SUMMED: Final = (
-    *STATES, "bytes", "throttled", "dead_from_others", "history", "history_bytes",
-    *Counters.__struct_fields__,
+    *STATES, "bytes", "throttled", "dead_from_others", "history", "history_bytes", "records",
+    "records_bytes",    *Counters.__struct_fields__,
 )  # fmt: skip
 _AGES: Final = ("oldest_age_ms", "oldest_ready_age_ms")
 STATS: Final = Method[Sequence[str], _ByPartition]("queue.stats")
@@ -91,6 +91,8 @@ class Statistics:
                 if (queue := machine.queue(name)) is not None:
                     stats["dead_from_others"] = queue.messages.failures.origins.total()
                     stats["throttled"] = machine.throttled(name)
+                    records = machine.records_of(name)
+                    stats["records"], stats["records_bytes"] = records.records, records.disk
                     if queue.paused_until_ms:
                         left_ms = queue.paused_until_ms - self._partitions.log_ms(partition)
                         stats["pause_left_ms"] = max(0, left_ms)

@@ -17,13 +17,19 @@ from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
     Ack,
+    AckRangesWithResults,
     AckReceiptRanges,
+    AckWithResults,
     Extend,
     Fail,
     Nack,
     Reject,
+    RejectWithResults,
     Release,
+    Results,
     Settled,
+    Start,
+    Started,
 )
 from dss.server.core.queues.endings import ACK_OUTCOMES, ACKNOWLEDGED, Ending
 from dss.server.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
@@ -56,6 +62,9 @@ _STALE: Final = Outcome(
         "the one returned by receive. The message may have been redelivered with a new receipt",
     },
 )
+_CANCELLED: Final = Outcome(
+    409, {"code": "cancelled", "message": "the task was cancelled, and has ended. Do not start it"}
+)
 
 
 @lru_cache(maxsize=CONSUMERS_MAX)
@@ -75,6 +84,7 @@ class Settlements:
         used: resets the idle timer of a queue.
         limit_reason: returns the text to store as the reason of a nack or a reject.
         confirm: records that the responses with these receipts have reached their client.
+        before_results: is called with a partition, just before results are proposed to it.
     """
 
     def __init__(
@@ -86,7 +96,9 @@ class Settlements:
         used: Callable[[QueueEntry], None],
         limit_reason: Callable[[str], str],
         confirm: Callable[[Sequence[str]], None],
+        before_results: Callable[[int], None],
     ) -> None:
+        self._before_results = before_results
         self._confirm = confirm
         self._partitions = partitions
         self._registry = registry
@@ -103,6 +115,7 @@ class Settlements:
         ending: Ending | None = None,
         *,
         immediate: bool = True,
+        results: Results | None = None,
     ) -> list[Outcome]:
         """Acknowledge messages, which deletes them or moves them to the queue's history.
 
@@ -111,7 +124,12 @@ class Settlements:
             immediate: False if the consumer does not wait for the response. The ack may then be
                 delayed briefly, to share the next log write. A queue that is ordered or has a
                 concurrency limit never delays an ack, because other messages wait for it.
+            results: one item for each receipt, with at most BODY_BYTES_MAX in total.
         """
+        if results is not None:
+            outcomes = await self._ack_with_results(queue, receipts, unstarted, ending, results)
+            self._counts[queue].acked += count_succeeded(outcomes)
+            return outcomes
         if unstarted:
             outcomes = await self._submit(
                 queue, receipts, lambda deliveries: Ack(queue, deliveries, True, ending)
@@ -134,6 +152,31 @@ class Settlements:
         self._counts[queue].acked += count_succeeded(outcomes)
         return outcomes
 
+    async def _ack_with_results(
+        self,
+        queue: str,
+        receipts: Sequence[str],
+        unstarted: bool,
+        ending: Ending | None,
+        results: Results,
+    ) -> list[Outcome]:
+        """Acknowledge without any delay, because callers wait for the results."""
+        settings = (await self._registry.get(queue)).settings
+        slots = len(receipts) if settings.limits_concurrency and not unstarted else 0
+        ranged = None if unstarted else self._range_ack(queue, receipts, ending)
+
+        def propose(partition: int, deliveries: Deliveries, own: Results) -> Awaitable[Result]:
+            self._before_results(partition)
+            command: AckWithResults | AckRangesWithResults
+            if ranged:
+                command = AckRangesWithResults(queue, ranged[1].ranges, ending=ending, results=own)
+            else:
+                command = AckWithResults(queue, deliveries, unstarted, ending, own)
+            return self._scheduler.propose_ack(partition, command, slots)
+
+        parsed = (ranged[0], ()) if ranged else None
+        return await self._settle(queue, receipts, propose, parsed=parsed, results=results)
+
     def ending_of(
         self,
         entry: QueueEntry | None,
@@ -142,10 +185,10 @@ class Settlements:
         reason: str,
         report: FailureReport | None,
     ) -> Ending | None:
-        """Return what an ack stores about its attempts. Only a history keeps the details."""
+        """Return what an ack stores about its attempts. A history or a record keeps it."""
         code = ACK_OUTCOMES[outcome] if outcome else ACKNOWLEDGED
-        if entry is None or entry.settings.history_ms is None:
-            return Ending(code) if code else None
+        if not code and (entry is None or entry.settings.history_ms is None):
+            return None
         if reason or report:
             reason, report = self._limit_failure(reason, report)
         return Ending(code, reason, report or _identity(client.name, client.process, client.host))
@@ -192,14 +235,20 @@ class Settlements:
         reason: str,
         report: FailureReport | None = None,
         unstarted: bool = False,
+        *,
+        results: Results | None = None,
     ) -> list[Outcome]:
         """Dead-letter messages immediately, even if they have attempts left."""
         reason, report = self._limit_failure(reason, report)
-        outcomes = await self._submit(
-            queue,
-            receipts,
-            lambda deliveries: Reject(queue, deliveries, reason, report, unstarted=unstarted),
-        )
+
+        def propose(partition: int, deliveries: Deliveries, own: Results = ()) -> Awaitable[Result]:
+            command = Reject(queue, deliveries, reason, report, unstarted)
+            if own:
+                self._before_results(partition)
+                command = RejectWithResults(queue, deliveries, reason, report, unstarted, own)
+            return self._partitions.submit(partition, command)
+
+        outcomes = await self._settle(queue, receipts, propose, results=results)
         self._counts[queue].rejected += count_succeeded(outcomes)
         return outcomes
 
@@ -249,16 +298,23 @@ class Settlements:
         started: bool = False,
         final_delivery: bool = False,
         draining: bool = False,
+        before_start: bool = False,
+        at_most_once: bool = False,
     ) -> list[Outcome]:
         """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
         started = started or draining
-        outcomes = await self._submit(
-            queue,
-            receipts,
-            lambda deliveries: Extend(
+
+        def extend(deliveries: Deliveries) -> Extend:
+            if before_start or at_most_once:
+                return Start(
+                    queue, deliveries, visibility_ms, True, final_delivery, draining=draining,
+                    before_start=before_start, at_most_once=at_most_once,
+                )  # fmt: skip
+            return Extend(
                 queue, deliveries, visibility_ms, started, final_delivery, draining=draining
-            ),
-        )
+            )
+
+        outcomes = await self._submit(queue, receipts, extend)
         self._counts[queue].extended += count_succeeded(outcomes)
         return outcomes
 
@@ -274,30 +330,40 @@ class Settlements:
         self,
         queue: str,
         receipts: Sequence[str],
-        settle: Callable[[int, Deliveries], Awaitable[Result]],
+        settle: Callable[..., Awaitable[Result]],
         piggyback: bool = False,
         parsed: tuple[int, Deliveries] | None = None,
+        results: Results | None = None,
     ) -> list[Outcome]:
         """Call `settle` once per partition in `receipts`, and return one outcome per receipt.
 
         `settle` submits the command, such as an ack or a nack. If the caller knows that all
-        receipts belong to one partition, `parsed` gives the arguments for `settle`.
+        receipts belong to one partition, `parsed` gives the arguments for `settle`. With
+        `results`, it gets the partition's share of them as a third argument.
         """
         self._confirm(receipts)
         self._used(await self._registry.get(queue))
         outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))
         if piggyback and (delay := self._scheduler.delay_ack(shares)) is not None:
             await delay
-        results = await gather_results(
-            [settle(p, tuple(deliveries)) for p, (deliveries, _) in shares.items()]
-        )
-        for (_, positions), (status, body) in zip(shares.values(), results, strict=True):
+        if results is None:
+            pending = [settle(p, tuple(deliveries)) for p, (deliveries, _) in shares.items()]
+        else:
+            pending = [
+                settle(p, tuple(deliveries), tuple([results[place] for place in positions]))
+                for p, (deliveries, positions) in shares.items()
+            ]
+        responses = await gather_results(pending)
+        for (_, positions), (status, body) in zip(shares.values(), responses, strict=True):
             if status >= 400:
                 for position in positions:
                     outcomes[position] = Outcome(status, body)
                 continue
-            for offset in as_kind(Settled, body).stale:
+            settled = body if isinstance(body, Settled) else as_kind(Started, body)
+            for offset in settled.stale:
                 outcomes[positions[offset]] = _STALE
+            for offset in settled.cancelled if type(settled) is Started else ():
+                outcomes[positions[offset]] = _CANCELLED
         return outcomes
 
     def _split_by_partition(

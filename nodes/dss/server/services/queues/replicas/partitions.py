@@ -8,8 +8,9 @@ from typing import Final
 
 import msgspec
 
-from dss.base.errors import NoQuorum, Unavailable
+from dss.base.errors import Conflict, NoQuorum, RemoteError, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
+from dss.base.levels import SERVED_LEVEL_MIN, TASK_RECORDS_LEVEL
 from dss.base.slots import point
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.machine import Result
@@ -25,6 +26,7 @@ from dss.server.engine.ports import Consensus, Seeds
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.replicas.bootstrap import Bootstrap
 from dss.server.services.queues.replicas.forwarding import Forwarder
+from dss.server.services.queues.types import as_kind
 from dss.server.transport.ports import Transport
 
 LEADER_CLOCK_EVERY_S: Final = 1.0
@@ -90,6 +92,16 @@ class Partitions:
         """
         self.on_lead: Callable[[], None] = lambda: None
         """Called when this node becomes the leader of a partition."""
+        self.on_step_down: Callable[[int], None] = lambda partition: None
+        """Called when this node stops leading a partition."""
+        self.on_ended: Callable[[QueueMachine], None] = lambda machine: None
+        """Called when a leader has applied entries whose ended tasks may need an action."""
+        self.confirmed: set[int] = set()
+        """The part of `led` in which this node has applied all commits of earlier leaders."""
+        self._role_changes: dict[int, asyncio.Future[None]] = {}
+        self.has_task_records = False
+        """True once `require_task_records` has succeeded for good."""
+        self.unix_ms = consensus.unix_ms
         self._bootstrap = Bootstrap(consensus, view, self, self._me, seeds)
         self._forwarder = Forwarder(consensus, transport, view, self._me, self.machines)
 
@@ -275,7 +287,47 @@ class Partitions:
             await self._consensus.read(partition_group(partition))
         except NoQuorum, Unavailable:
             return False
+        if partition in self.led:
+            self.confirmed.add(partition)
         return True
+
+    def next_role_change(self, partition: int) -> asyncio.Future[None]:
+        """Return a shared future that completes when the local replica learns of an election."""
+        if partition not in self._role_changes:
+            self._role_changes[partition] = self._loop.create_future()
+        return self._role_changes[partition]
+
+    def require_task_records(self) -> None:
+        """Raise unless the partitions index task ids and keep records. This needs no leader.
+
+        Raises:
+            Conflict: `feature_level`, because a queue node runs an older release.
+            Unavailable: this node or the cluster is still starting.
+        """
+        if self.has_task_records:
+            return
+        levels = [self.members(partition).feature_level for partition in self.machines]
+        if not levels and self.has_table and self._opened:
+            # Without a replica, this node can tell only what its peers support.
+            peers = filter(None, map(self._transport.peer, self._view.queue_nodes))
+            levels = [peer.feature_level for peer in peers]
+        level = min(levels, default=0)
+        if level >= TASK_RECORDS_LEVEL:
+            self.has_task_records = bool(self.machines) and self._opened
+        elif level < SERVED_LEVEL_MIN or self.awaits_level():
+            raise Unavailable("the partitions are still starting", retry_after_ms=200)
+        else:
+            raise Conflict(
+                "feature_level",
+                f"tasks of this release need feature level {TASK_RECORDS_LEVEL}, and the queue "
+                f"nodes are at {level}: it rises by itself once all of them run a release that "
+                "supports it (dss members list)",
+                feature_level=level,
+                needed_level=TASK_RECORDS_LEVEL,
+            )
+
+    def assigned_nodes(self, partition: int) -> Sequence[str]:
+        return self._view.table[partition].nodes
 
     def leaders(self) -> dict[str, None]:
         """Return the other nodes that may be leading a partition.
@@ -332,6 +384,28 @@ class Partitions:
         assert on_result is None
         return asyncio.ensure_future(self._forwarder.forward(partition, command))
 
+    async def execute[Body](
+        self, partition: int, command: msgspec.Struct, kind: type[Body]
+    ) -> Body:
+        """Submit a command, and return its result as `kind`. Raise RemoteError for an error."""
+        status, body = await self.submit(partition, command)
+        if status >= 400:
+            raise RemoteError(status, body)
+        return as_kind(kind, body)
+
+    async def execute_for(self, entry: QueueEntry, command: msgspec.Struct) -> None:
+        """Submit a command to each partition that may deliver the queue's messages.
+
+        A partition outside the queue's layout holds only messages that have failed in other queues,
+        so its errors are ignored.
+        """
+        own = self.layout(entry)
+        targets = own if entry.settings.has_flow_control else range(self.count)
+        pending = {partition: self.submit(partition, command) for partition in targets}
+        for status, body in await gather_results([pending[partition] for partition in own]):
+            if status >= 400:
+                raise RemoteError(status, body)
+
     def _seems_removed(self, partition: int) -> bool:
         """Return True if this node's replica seems to be left over from a move to other nodes.
 
@@ -374,7 +448,8 @@ class Partitions:
         self.machines.pop(partition, None)
         self.occupied.pop(partition, None)
         if partition in self.led:
-            self.led.remove(partition)
+            self._step_down(partition)
+        self._note_role_change(partition)
         self.adopt(partition, machine)
         return True
 
@@ -429,10 +504,20 @@ class Partitions:
         partition = group_partition(GroupId(group))
         if partition not in self.machines:
             return
+        self._note_role_change(partition)
         if role == "leader":
             self._lead(partition)
         elif partition in self.led:
-            self.led.remove(partition)
+            self._step_down(partition)
+
+    def _note_role_change(self, partition: int) -> None:
+        self.confirmed.discard(partition)
+        if (future := self._role_changes.pop(partition, None)) is not None:
+            future.set_result(None)
+
+    def _step_down(self, partition: int) -> None:
+        self.led.remove(partition)
+        self.on_step_down(partition)
 
     def _lead(self, partition: int) -> None:
         if partition not in self.led:
@@ -462,5 +547,7 @@ class Partitions:
         if partition in self.led:
             for queue in machine.take_ready():
                 self._on_ready(queue, partition)
+            if machine.awaited or machine.cancelled_later:
+                self.on_ended(machine)
         for queue, messages in machine.take_orphaned():
             self._on_orphaned(queue, partition, messages)

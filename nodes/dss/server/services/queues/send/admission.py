@@ -21,15 +21,18 @@ from typing import Any, Final
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import GroupId, group_partition
 from dss.base.limits import MIB
+from dss.base.task_ids import ID_HEADER, task_key
 from dss.server.common.internal_limits import NODE_OVERDRAFT_DIVISOR, NODE_SMALL_QUEUE_DIVISOR
 from dss.server.core.machine import Result
 from dss.server.core.queues import views
 from dss.server.core.queues.commands import Redrive, Restore, Send, SendBodies, SendWithOptions
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.sizes import send_memory
+from dss.server.core.queues.task_lookup import look_up
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.capacity import Capacity, Report
 from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.tasks.record_budget import RecordBudget
 
 log = logging.getLogger("dss.queues")
 
@@ -61,9 +64,14 @@ class Admission:
     """
 
     def __init__(
-        self, capacity: Capacity, partitions: Partitions, doubt: Callable[[int], DssError | None]
+        self,
+        capacity: Capacity,
+        partitions: Partitions,
+        records: RecordBudget,
+        doubt: Callable[[int], DssError | None],
     ) -> None:
         self._doubt = doubt
+        self._records = records
         self._capacity = capacity
         self._partitions = partitions
         self.refused: Counter[str] = Counter(dict.fromkeys(_REMEDIES, 0))
@@ -82,6 +90,11 @@ class Admission:
             return self._check_redrive(group, command) if type(command) is Redrive else None
         if (error := self._doubt(group)) is not None:
             return error.status, error.body()
+        if self._capacity.has_tight_records() and isinstance(command, (Send, SendWithOptions)):
+            partition = group_partition(GroupId(group))
+            is_retry = _is_duplicate(self._partitions.machines.get(partition), command)
+            if not is_retry and (refusal := self._records.refusal(partition, command.messages)):
+                return refusal
         added = send_memory(command)
         tight = _tight(self._capacity.reports(), added)
         if not tight:
@@ -95,7 +108,8 @@ class Admission:
             tight = [r for r in tight if r.disk.free > 0 or r.node_id not in self.left_behind]
         for report, resource in product(tight, resources):
             if report.node_id in replicas and self._lacks(report, resource, command.queue, added):
-                if _is_duplicate(self._partitions.machines.get(partition), command):
+                machine = self._partitions.machines.get(partition)
+                if _is_duplicate(machine, command) and not _adds_alias(machine, command):
                     return None
                 return self._refusal(report, resource, command.queue)
         return None
@@ -143,6 +157,13 @@ class Admission:
         size = machine.memory_bytes - (machine.payloads.memory if machine.can_spill else 0)
         memory = size + max(0, machine.copy_bytes - report.largest_copy)
         needs = {"memory": memory, "disk": machine.payload_bytes}
+        records = report.record_memory
+        spare = records.free + records.capacity // NODE_OVERDRAFT_DIVISOR
+        if machine.record_totals.memory > max(0, spare):
+            raise Unavailable(
+                f"{node_id} has too little memory left for a replica's task records. Wait until "
+                f"results expire, or {_REMEDIES['memory']}"
+            )
         for resource, usage in (("memory", report.memory), ("disk", report.disk)):
             # With the overdraft, a replaced node can take as much as its full peers hold.
             if needs[resource] >= usage.free + usage.capacity // NODE_OVERDRAFT_DIVISOR:
@@ -256,4 +277,16 @@ def _is_duplicate(
             )
             for item in command.messages
         )
+    )
+
+
+def _adds_alias(
+    machine: QueueMachine | None, command: Send | SendBodies | SendWithOptions | Restore
+) -> bool:
+    """Return True if a duplicate has a new task id, which takes memory. A retried send has none."""
+    if machine is None or not isinstance(command, SendWithOptions):
+        return False
+    ids = [(item.message.headers or {}).get(ID_HEADER) for item in command.messages]
+    return any(
+        look_up(machine, command.queue, task_key(each), 0, {}) is None for each in ids if each
     )

@@ -39,6 +39,7 @@ from dss.server.services.queues.replicas.reconcile import submit_configure
 from dss.server.services.queues.scheduler import AnySend, Scheduler
 from dss.server.services.queues.send.queue_limits import QueueLimits, has_limits
 from dss.server.services.queues.send.unique_tasks import UniqueTasks
+from dss.server.services.queues.tasks.record_budget import RESULTS_FULL, stores_result
 from dss.server.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
 
 STICKY_MESSAGES: Final = 100
@@ -313,6 +314,9 @@ class Sender:
             if body.get("code") == "not_configured":
                 await submit_configure(self._partitions, partition, entry)
                 retry.append((partition, positions))
+            elif body.get("code") == RESULTS_FULL:
+                if others := [each for each in positions if not stores_result(messages[each])]:
+                    retry.append((partition, others))
             elif status == 404:
                 # The queue was deleted and recreated, and this node's registry is stale.
                 try:

@@ -1,8 +1,11 @@
-"""The life of single tasks, from their send to their end.
+"""The life of tasks, from their send to their end. See docs/internals/tasks.md.
 
-* `lookups.py`: finds a message, and the attempts that workers report for it.
-* `situations.py`: derives a task's one state from both.
-* `actions.py`: cancels a task, or runs it again.
-* `retry_holds.py`: delays the retries of a task while it is being cancelled.
-* `upkeep.py`: trims the histories, and keeps announcing the cancellations of leased messages.
+* `lookups.py`: reads a task's message or record on the partitions' leaders.
+* `situations.py`: resolves an id to one state, and waits for the task's end.
+* `waiters.py`: the requests that a leader wakes when it applies that end.
+* `result_reads.py`: the fast path of a wait for a result.
+* `attempts.py`: adds what only the workers' heartbeats know.
+* `cancellations.py`, `bulk_cancellations.py`, `reruns.py`: the operations that change tasks.
+* `notifier.py`: completes those operations in the cache.
+* `upkeep.py`, `record_budget.py`: a leader's periodic work, and its decisions about records.
 """

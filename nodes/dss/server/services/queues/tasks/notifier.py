@@ -77,27 +77,31 @@ class Notifier:
             return None  # Its callers wait for the record.
         return worker_notifications(origin, item.id, now_s)
 
-    async def notify(self, message_id: str, steps: Notifications, rights: Rights) -> str | None:
+    async def notify(
+        self, message_id: str, steps: Notifications, rights: Rights, retry_s: float = NOTIFY_S
+    ) -> str | None:
         """Execute the notifications of a cancelled message. Return why one has failed, or None."""
         failures = []
         for notice in steps.notices:
             send = partial(self._send_notice, message_id, notice, rights)
-            failures.append(await _failure_of(send))
+            failures.append(await _failure_of(send, retry_s))
         for write in steps.writes:
             store = partial(self._call_cache, STORE_RESULT, write, write.key, rights)
-            failures.append(await _failure_of(store))
+            failures.append(await _failure_of(store, retry_s))
         return next(filter(None, failures), None)
 
-    async def outdating[Value](
-        self, key: str | None, rights: Rights, rerun: Callable[[], Awaitable[Value]]
-    ) -> tuple[Value, str | None]:
+    async def outdating(
+        self, key: str | None, rights: Rights, rerun: Callable[[], Awaitable[tuple[str, bool]]]
+    ) -> tuple[str, str | None]:
         """Call `rerun`, and delete the result that the task had. Also return why that has failed.
+
+        `rerun` returns a message's id, and False if that message is not new.
 
         Only the version from before the rerun is deleted. A refused rerun thus keeps the result,
         and the result of a fast new run is never deleted.
         """
         if key is None:
-            return await rerun(), None
+            return (await rerun())[0], None
         version = 0
 
         async def read() -> None:
@@ -105,11 +109,11 @@ class Notifier:
             version = await self._call_cache(RESULT_VERSION, key, key, rights)
 
         failure = await _failure_of(read)
-        value = await rerun()
-        if version:
+        message_id, is_new = await rerun()
+        if version and is_new:
             delete = partial(self._call_cache, DELETE_RESULT, (key, version), key, rights)
             failure = await _failure_of(delete)
-        return value, failure
+        return message_id, failure
 
     async def _send_notice(self, message_id: str, notice: Notice, rights: Rights) -> None:
         if not rights.may_send(notice.queue):
@@ -159,10 +163,12 @@ def outdated_result_key(queue: str, item: PeekedItem | None) -> str | None:
     return worker_result_key(origin, item.id) if is_in_cache else None
 
 
-async def _failure_of(step: Callable[[], Awaitable[object]]) -> str | None:
+async def _failure_of(
+    step: Callable[[], Awaitable[object]], retry_s: float = NOTIFY_S
+) -> str | None:
     """Execute a step, and retry it through a failover. Return why it has failed, or None."""
     clock = asyncio.get_running_loop().time
-    deadline_s = clock() + NOTIFY_S
+    deadline_s = clock() + retry_s
     while True:
         try:
             await step()

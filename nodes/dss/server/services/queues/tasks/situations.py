@@ -1,59 +1,63 @@
-"""Derives the one state of a task from its message and from the workers' heartbeats.
-
-The message decides, with two exceptions. A lease counts as running once its start is recorded or a
-heartbeat lists it. And where the message has ended without an outcome, as when Celery acknowledges
-a task before running it, only the heartbeats know more.
-"""
+"""Resolves an id to the one state that the partitions have for its task, and waits for its end."""
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal
 
 import msgspec
 
+from dss.base.errors import Unavailable
 from dss.base.heartbeats import RunningAttempt
-from dss.base.task_formats import rerun_time_s
+from dss.base.task_ids import fitting_name, task_key
+from dss.base.task_states import UNFINISHED, TaskState
 from dss.server.core.metadata.commands import QueueEntry
-from dss.server.core.queues.endings import ACKNOWLEDGED, STARTED, STATE_OF_OUTCOME
-from dss.server.core.queues.receipts import parse_id
+from dss.server.core.queues.endings import CANCELLED, STATE_OF_OUTCOME
+from dss.server.core.queues.receipts import message_id
 from dss.server.services.queues.admin.finished import FinishedTask
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.receive.workers import WorkerRecord
-from dss.server.services.queues.tasks.lookups import Attempts, Lookups, Stored, recency
-
-REPORT_S: Final = 2.0
-"""How long a worker needs to report the start or the end of an attempt: two heartbeats."""
-POLL_S: Final = 0.1
-UNFINISHED: Final = ("waiting", "running")
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.tasks.lookups import LEADER_BACKOFF_S, Lookups, Stored
 
 IdKind = Literal["message", "task"]
 
+RETRY_BY_SENDING: Final = ("celery", "dramatiq")
+"""The frameworks that retry a task in a new message. Their ids do not spell their keys."""
 _MESSAGE_ID: Final = re.compile(r"([0-9]{1,4})-([0-9]{1,18})")
 _CLOCK_SEQUENCE_MIN: Final = 2**40
 """Sequence numbers follow the clock, so an id with a smaller one may be an application's own."""
-_ACK_DELAY_MS: Final = 500
-_USES_MESSAGE_IDS: Final = ("worker", "consume")
 
 
 class Situation(msgspec.Struct):
     """All that is known about a task at one moment."""
 
-    state: str
-    id: str = ""
-    """The id of its message, or "" if that is unknown."""
+    state: TaskState
     stored: Stored = Stored()
+    task_id: str = ""
+    """The id that the task's sender has chosen, or "" if it has none or that is unknown."""
     worker: WorkerRecord | None = None
     """The worker that holds the message, or that runs the task."""
     attempt: RunningAttempt | None = None
     last: FinishedTask | None = None
     """The last attempt that a worker has reported as finished, if the state depends on it."""
-    task_id: str = ""
-    """The id that Celery, Dramatiq or Django has given to the task, or ""."""
+
+    @property
+    def id(self) -> str:
+        """The id of the task's message, or "" if that is unknown."""
+        stored = self.stored
+        if stored.is_known:
+            return message_id(stored.partition, stored.sequence)
+        return self.attempt.id if self.attempt else ""
 
     @property
     def item(self) -> PeekedItem | None:
         return self.stored.item
+
+    @property
+    def message(self) -> PeekedItem | None:
+        """The task's message, even if only its record keeps it."""
+        return self.stored.item or self.stored.kept
 
     @property
     def outcome(self) -> int | None:
@@ -62,56 +66,118 @@ class Situation(msgspec.Struct):
             return self.stored.outcome
         return self.item.life.outcome if self.item.state == "ended" else None
 
-    def set_running(self, worker: WorkerRecord, attempt: RunningAttempt) -> None:
-        self.state = "running"
-        self.worker = worker
-        self.attempt = attempt
-        self.task_id = self.task_id or attempt.task_id
+    @property
+    def framework(self) -> str:
+        task = self.item.task if self.item else None
+        return self.stored.framework or (task.framework if task else "")
+
+    @property
+    def name(self) -> str:
+        task = self.item.task if self.item else None
+        return task.name if task else self.stored.name
+
+    @property
+    def lookup_id(self) -> str:
+        """A text that finds the task's latest message, or "" if only its message id does."""
+        return self.task_id or (self.stored.task_key or b"").hex()
 
 
 class Situations:
-    """Looks up tasks by the id of their message, or by the id that their framework has chosen."""
+    """Looks up tasks by their own ids, or by those of their messages."""
 
     def __init__(
-        self, lookups: Lookups, partition_count: Callable[[], int], unix_ms: Callable[[], int]
+        self,
+        lookups: Lookups,
+        partitions: Partitions,
+        get_queue: Callable[[str], Awaitable[QueueEntry]],
     ) -> None:
         self._lookups = lookups
-        self._partition_count = partition_count
-        self.unix_ms = unix_ms
+        self._partitions = partitions
+        self._get_queue = get_queue
 
-    async def of(self, entry: QueueEntry, text: str, by: IdKind | None = None) -> Situation:
-        """Return the situation of the task with an id. By default, the id's form gives its kind."""
+    async def of(
+        self, entry: QueueEntry, text: str, by: IdKind | None = None, name: str | None = None
+    ) -> Situation:
+        """Return the situation of the task with an id. By default, the id's form gives its kind.
+
+        Args:
+            name: treat as unknown a task with another name, and the message id of a task that has
+                a task id. Message ids are consecutive, so they can be guessed or confused.
+        """
+        if name is not None:
+            self._partitions.require_task_records()
+        situation = Situation(TaskState.UNKNOWN)
         numbers = None if by == "task" else self._parse(text)
         if numbers is not None:
-            situation = await self._of_message(entry.name, *numbers)
-            if situation.state != "unknown" or by or self.issued_numbers(text):
+            situation = await self.of_message(entry.name, *numbers)
+            if name is not None and situation.stored.task_key is not None:
+                situation = Situation(TaskState.UNKNOWN)
+        if situation.state == TaskState.UNKNOWN and self.may_be_task_id(text, by):
+            situation = await self.of_task(entry, text)
+        if name is not None and not _may_have_name(situation, name):
+            return Situation(TaskState.UNKNOWN)
+        return situation
+
+    async def wait(
+        self, queue: str, text: str, by: IdKind | None, name: str | None, wait_ms: int
+    ) -> Situation:
+        """Do as `of`, but wait up to `wait_ms` for the task's end. `retried` is no end."""
+        clock = asyncio.get_running_loop().time
+        until_s = clock() + wait_ms / 1_000
+        if wait_ms:
+            self._partitions.require_task_records()
+        while True:
+            entry = await self._get_queue(queue)
+            try:
+                situation = await self.of(entry, text, by, name)
+                if situation.state == TaskState.RETRIED and wait_ms and situation.lookup_id:
+                    situation = await self.of_task(entry, situation.lookup_id)
+            except Unavailable:
+                if clock() >= until_s:
+                    raise
+                await asyncio.sleep(LEADER_BACKOFF_S)  # The partition is electing a leader.
+                continue
+            is_open = situation.state in UNFINISHED or situation.state == TaskState.RETRIED
+            if not is_open or clock() >= until_s:
                 return situation
-        return Situation("unknown") if by == "message" else await self._of_task(entry, text)
+            await self.await_change(entry, situation, until_s)
 
-    async def of_stored(self, entry: QueueEntry, text: str, by: IdKind | None = None) -> Situation:
-        """Return what a task's message alone shows, without waiting for any heartbeat."""
-        parse = self._parse if by == "message" else self.issued_numbers
-        numbers = None if by == "task" else parse(text)
-        if numbers is None and by != "message" and (item := await self._lookups.task(entry, text)):
-            numbers = item.partition, item.sequence
-        if numbers is None:
-            return Situation("unknown")
-        stored = await self._lookups.message(entry.name, *numbers)
-        return Situation(stored_state(entry.name, stored), f"{numbers[0]}-{numbers[1]}", stored)
+    async def await_change(self, entry: QueueEntry, situation: Situation, until_s: float) -> None:
+        """Return when a task's message, or else its retry, may have ended, or at `until_s`."""
+        stored = situation.stored
+        if situation.state in UNFINISHED:
+            await self._lookups.await_end(
+                entry.name, stored.partition, stored.sequence, (), until_s
+            )
+        elif (key := stored.task_key) is None:
+            await asyncio.sleep(until_s - asyncio.get_running_loop().time())
+        else:
+            layout = self._partitions.layout(entry)
+            waits = [
+                asyncio.ensure_future(
+                    self._lookups.await_end(entry.name, partition, key, stored.rank, until_s)
+                )
+                for partition in layout
+            ]
+            try:
+                done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.gather(*done)
+            finally:
+                for wait in waits:
+                    wait.cancel()
 
-    async def of_message(self, queue: str, message_id: str, task_id: str) -> Situation:
-        """Look up a task again, with the ids of an earlier situation."""
-        return await self._of_message(queue, *parse_id(message_id), task_id)
+    async def runs_again(self, entry: QueueEntry, cancelled: Situation) -> bool:
+        """Return True if a cancelled Celery task has a rerun, which its notifications would fail."""
+        if cancelled.framework != "celery" or not cancelled.lookup_id:
+            return False
+        newest = await self.of_task(entry, cancelled.lookup_id)
+        if newest.id in ("", cancelled.id) or newest.outcome == CANCELLED:
+            return False
+        # The attempt that has sent a cancelled retry may still have its lease, which is marked.
+        return newest.item is None or newest.item.life.outcome != CANCELLED
 
-    async def of_newer_message(self, entry: QueueEntry, earlier: Situation) -> Situation | None:
-        """Look for a later message of a task among the newest messages of its queue."""
-        newer = await self._lookups.task(entry, earlier.task_id, newest_only=True)
-        if newer is None or newer.id == earlier.id:
-            return None
-        # Without a history, an older message that is not settled yet can be the only match.
-        if earlier.item is not None and recency(newer) < recency(earlier.item):
-            return None
-        return await self._of_item(entry.name, newer, earlier.task_id)
+    def may_be_task_id(self, text: str, by: IdKind | None) -> bool:
+        return by == "task" or (by is None and not self.issued_numbers(text))
 
     def issued_numbers(self, text: str) -> tuple[int, int] | None:
         """Return (partition, sequence number) if an id is certainly not an application's own."""
@@ -120,157 +186,72 @@ class Situations:
 
     def _parse(self, text: str) -> tuple[int, int] | None:
         found = _MESSAGE_ID.fullmatch(text)
-        if found is None or int(found[1]) >= self._partition_count():
+        if found is None or int(found[1]) >= self._partitions.count:
             return None
         return int(found[1]), int(found[2])
 
-    async def _of_message(
-        self, queue: str, partition: int, sequence: int, task_id: str = ""
-    ) -> Situation:
-        stored = await self._lookups.message(queue, partition, sequence)
-        situation = Situation(stored_state(queue, stored), f"{partition}-{sequence}", stored)
-        item = stored.item
-        task = item.task if item else None
-        situation.task_id = (task.id or "") if task and task.framework != "worker" else task_id
-        is_leased = situation.state in UNFINISHED and item is not None and item.state == "leased"
-        is_retry = situation.state in UNFINISHED and task and task.retries
-        if is_leased or is_retry:
-            attempts = await self._lookups.attempts(queue, situation.id, situation.task_id)
-            _add_lease(situation, attempts)
-        elif situation.state in ("acknowledged", "unknown"):
-            await self._add_reports(queue, situation)
+    async def of_message(self, queue: str, partition: int, sequence: int) -> Situation:
+        return situation_of(queue, await self._lookups.find(queue, partition, sequence))
+
+    async def of_task(self, entry: QueueEntry, task_id: str) -> Situation:
+        """Return the situation of the message that determines a task's state."""
+        key = task_key(task_id)
+        situation = situation_of(entry.name, await self._lookups.by_key(entry, key), task_id)
+        if situation.state == TaskState.RETRIED and len(entry.layout) != 1:
+            # The retry's partition may have been read just before the retry arrived.
+            situation = situation_of(entry.name, await self._lookups.by_key(entry, key), task_id)
+        is_open = situation.state in (TaskState.UNKNOWN, TaskState.RETRIED)
+        # A worker of 0.4.0 acknowledges a Celery task early, and retries it without the headers.
+        is_open |= situation.state == TaskState.ACKNOWLEDGED and situation.framework == "celery"
+        if is_open and situation.stored.has_unindexed:
+            item = await self._lookups.search(entry, task_id)
+            if item is not None and item.life.sent_at_ms >= _sent_at_ms(situation.stored):
+                newest = await self.of_message(entry.name, item.partition, item.sequence)
+                newest.task_id = task_id
+                return newest if newest.stored.is_known else situation
         return situation
 
-    async def _add_reports(self, queue: str, situation: Situation) -> None:
-        """Refine an end without an outcome. After an early ack, the task may still be running."""
-        clock, deadline_s = asyncio.get_running_loop().time, 0.0
-        while True:
-            attempts = await self._lookups.attempts(queue, situation.id, situation.task_id)
-            self._add_attempts(situation, _without_earlier_failure(situation, attempts))
-            deadline_s = deadline_s or self._lookups.reconnection_ends_s()
-            may_be_running = situation.state == "acknowledged" and situation.outcome == STARTED
-            if not may_be_running or clock() >= deadline_s:
-                return
-            await asyncio.sleep(POLL_S)
 
-    async def _of_task(self, entry: QueueEntry, task_id: str) -> Situation:
-        item = await self._lookups.task(entry, task_id)
-        situation = await self._of_item(entry.name, item, task_id)
-        if situation.state == "unknown":
-            situation = await self._of_reported(entry.name, task_id)
-        while situation.state in ("unknown", "retried"):
-            # The worker may have sent the retry while the search was reading older messages.
-            situation.task_id = task_id
-            newer = await self.of_newer_message(entry, situation)
-            if newer is None:
-                return self._without_reported_retry(situation)
-            if newer.state != "retried":
-                return newer
-            situation = newer
-        return situation
+def situation_of(queue: str, stored: Stored, asked_id: str = "") -> Situation:
+    """Describe what a partition has stored.
 
-    def _without_reported_retry(self, newest: Situation) -> Situation:
-        """Ignore a heartbeat's report of a retry if the task has no later message.
-
-        Reports name no message, so a late one can be about the attempt that has sent this one.
-        """
-        if newest.state == "retried" and newest.outcome == STARTED:
-            newest.state, newest.last = "acknowledged", None
-            self._add_attempts(newest, Attempts())
-        return newest
-
-    async def _of_item(self, queue: str, item: PeekedItem | None, task_id: str) -> Situation:
-        if item is None:
-            return Situation("unknown")
-        return await self._of_message(queue, item.partition, item.sequence, task_id)
-
-    async def _of_reported(self, queue: str, task_id: str) -> Situation:
-        """Look for a task that has no message. Wait for the heartbeats that may be about it."""
-        clock = asyncio.get_running_loop().time
-        reported_s, reconnected_s = clock() + REPORT_S, 0.0
-        while True:
-            attempts = await self._lookups.attempts(queue, "", task_id)
-            reconnected_s = reconnected_s or self._lookups.reconnection_ends_s()
-            running = [attempt for worker in attempts.workers for attempt in worker.running]
-            if running and (numbers := self._parse(running[-1].id)):
-                situation = await self._of_message(queue, *numbers, task_id)
-            else:
-                situation = Situation("unknown", task_id=task_id)
-                self._add_attempts(situation, attempts)
-            frameworks = (one.heartbeat.framework for one in attempts.workers if one.heartbeat)
-            may_be_reported = any(name not in _USES_MESSAGE_IDS for name in frameworks)
-            is_over = clock() >= max(reconnected_s, reported_s if may_be_reported else 0.0)
-            if situation.state not in ("unknown", "retried") or is_over:
-                return situation
-            await asyncio.sleep(POLL_S)
-
-    def _add_attempts(self, situation: Situation, attempts: Attempts) -> None:
-        """Refine the state of a message that has left its queue without an outcome."""
-        for worker in attempts.workers:
-            # Releases before 0.4.0 did not mark an early ack.
-            acks_early = worker.heartbeat is not None and worker.heartbeat.framework == "celery"
-            for attempt in worker.running:
-                if attempt.id == situation.id and (acks_early or situation.outcome != ACKNOWLEDGED):
-                    situation.set_running(worker, attempt)
-                    return
-        item, last = situation.item, attempts.last
-        rerun_s = rerun_time_s(item.headers or {}) if item else None
-        if last is not None and rerun_s and self.unix_ms() - last.ago_ms <= 1_000 * rerun_s:
-            last = None  # It belongs to the earlier run.
-        ended_at_ms = item.life.ended_at_ms if item else situation.stored.ended_at_ms
-        ended_ago_ms = self.unix_ms() - ended_at_ms
-        is_sent_again = last is not None and last.outcome in ("retried", "snoozed")
-        if last is not None and situation.outcome == STARTED:
-            # An attempt that has ended before an early ack belongs to an earlier message of the
-            # task. But a short final attempt can end before its ack is committed.
-            slack_ms = 0 if is_sent_again else _ACK_DELAY_MS
-            last = last if last.ago_ms <= ended_ago_ms + slack_ms else None
-        if last is not None:
-            if not is_sent_again:
-                situation.state, situation.last = last.outcome, last
-            elif situation.outcome is not None or not situation.id:
-                situation.state, situation.last = "retried", last
-        elif situation.outcome == STARTED and ended_ago_ms < 1_000 * REPORT_S:
-            situation.state = "running"
+    Args:
+        asked_id: the task id that was looked up. A record has only its digest.
+    """
+    message = stored.item or stored.kept
+    task = message.task if message else None
+    task_id = ""
+    if asked_id and stored.task_key == task_key(asked_id):
+        task_id = asked_id
+    elif message is not None and task is not None and task.id and task.id != message.id:
+        task_id = task.id
+    elif stored.task_key is not None and stored.framework not in RETRY_BY_SENDING:
+        task_id = stored.task_key.hex()
+    return Situation(stored_state(queue, stored), stored, task_id)
 
 
-def stored_state(queue: str, stored: Stored) -> str:
-    """Return a task's state as far as its message shows it."""
+def stored_state(queue: str, stored: Stored) -> TaskState:
+    """Return a task's state as far as its partition shows it."""
     item = stored.item
     if item is None:
-        return "unknown" if stored.outcome is None else STATE_OF_OUTCOME[stored.outcome]
+        if stored.outcome is None:
+            return TaskState.UNKNOWN
+        return TaskState(STATE_OF_OUTCOME[stored.outcome])
     if item.state == "dead" or stored.holder != queue:
-        return "failed"
+        return TaskState.FAILED
     if item.state == "ended":
-        return STATE_OF_OUTCOME[item.life.outcome]
-    return "running" if item.state == "leased" and not item.life.is_provisional else "waiting"
+        return TaskState(STATE_OF_OUTCOME[item.life.outcome])
+    is_running = item.state == "leased" and not item.life.is_provisional
+    return TaskState.RUNNING if is_running else TaskState.WAITING
 
 
-def _without_earlier_failure(situation: Situation, attempts: Attempts) -> Attempts:
-    """Ignore a failed attempt that cannot have led to a message's ack.
-
-    Only Celery and Dramatiq acknowledge a failure. Any other task has been retried or redriven.
-    """
-    task = situation.item.task if situation.item else None
-    may_ack_failures = situation.task_id and not (task and task.framework == "django")
-    if situation.outcome != ACKNOWLEDGED or may_ack_failures or attempts.last is None:
-        return attempts
-    is_last = attempts.last.outcome in ("succeeded", "cancelled")
-    return attempts if is_last else Attempts(attempts.workers)
+def _may_have_name(situation: Situation, name: str) -> bool:
+    if situation.item is None and not situation.stored.name:
+        return True  # The end of a message without a task id is remembered without its name.
+    return fitting_name(name) == fitting_name(situation.stored.name or situation.name)
 
 
-def _add_lease(situation: Situation, attempts: Attempts) -> None:
-    """Add the worker that holds a message, and the failure that has caused a retry."""
-    item = situation.item
-    assert item is not None
-    if attempts.last is not None and attempts.last.outcome == "retried":
-        situation.last = attempts.last
-    for worker in attempts.workers if item.state == "leased" else ():
-        prefetched = worker.heartbeat.prefetched if worker.heartbeat else []
-        numbers = [one.deliveries for one in prefetched] + [one[2] for one in worker.received]
-        if item.deliveries in numbers:
-            situation.worker = worker
-        for attempt in worker.running:
-            if (attempt.id, attempt.deliveries) == (situation.id, item.deliveries):
-                situation.set_running(worker, attempt)
-                return
+def _sent_at_ms(stored: Stored) -> int:
+    if stored.item is not None:
+        return stored.item.life.sent_at_ms
+    return stored.record.sent_at_ms if stored.record else 0

@@ -8,20 +8,26 @@ at a seventeenth (send/admission.py), so the history is gone before it could blo
 import asyncio
 import logging
 import math
+from collections import defaultdict, deque
+from itertools import batched
 from typing import Final
 
+from dss.base.errors import DssError
 from dss.base.heartbeats import DeliveryId
-from dss.base.limits import HISTORY_BYTES_DEFAULT
+from dss.base.limits import BATCH_ITEMS_MAX, HISTORY_BYTES_DEFAULT
 from dss.base.tasks import TaskSet, supervised
 from dss.server.common.periodic import aligned_delay_s
-from dss.server.core.queues.commands import BulkResult, TrimHistory
+from dss.server.core.queues.commands import BulkResult, SetTombstones, TrimHistory
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receipts import message_id
 from dss.server.observe.resources import Usage
+from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.capacity import Capacity
 from dss.server.services.queues.receive.workers import Workers
 from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.tasks.notifier import ALL_RIGHTS, Notifier
+from dss.server.services.queues.tasks.situations import Situations
 from dss.server.services.queues.types import as_kind
 
 log = logging.getLogger("dss.queues")
@@ -38,12 +44,34 @@ AGE_SLACK_MS_MAX: Final = 60_000
 many of them.
 """
 LOG_EVERY_S: Final = 600.0
+TOMBSTONE_RENEWAL_S: Final = 15.0
+"""A tombstone lasts a minute."""
+COMPLETIONS_MAX: Final = 100_000
+"""How many cancelled messages may wait for their notifications."""
+COMPLETIONS_AT_ONCE: Final = 64
+COMPLETION_S: Final = 30.0
+"""How long each of their notifications is retried."""
 
 
 class Upkeep:
     """Runs the periodic work for the partitions that this node leads."""
 
-    def __init__(self, partitions: Partitions, capacity: Capacity, workers: Workers) -> None:
+    def __init__(
+        self,
+        partitions: Partitions,
+        view: MetadataView,
+        capacity: Capacity,
+        workers: Workers,
+        situations: Situations,
+        notifier: Notifier,
+    ) -> None:
+        self._view = view
+        self._situations = situations
+        self._notifier = notifier
+        self._cancelled: deque[tuple[str, int, int]] = deque(maxlen=COMPLETIONS_MAX)
+        """The (queue, partition, sequence number) of the messages that `complete_later` has."""
+        self._is_completing = False
+        self._renewed_s = -math.inf
         self._partitions = partitions
         self._capacity = capacity
         self._workers = workers
@@ -76,6 +104,65 @@ class Upkeep:
             ]
             if deliveries:
                 await self._workers.announce_cancelled(deliveries)
+                self._renew_tombstones()
+
+    def _renew_tombstones(self) -> None:
+        """Keep the tombstones of marked leases in the other partitions, where a retry may go."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s < self._renewed_s + TOMBSTONE_RENEWAL_S or not self._partitions.has_table:
+            return
+        self._renewed_s = now_s
+        keys = defaultdict[tuple[str, int], list[bytes]](list)
+        for machine in self._led():
+            for queue, record in machine.cancelling():
+                entry = self._view.queues.get(queue)
+                if entry is not None and record.task_key is not None:
+                    for partition in set(self._partitions.layout(entry)) - {machine.partition}:
+                        keys[queue, partition].append(record.task_key)
+        for (queue, partition), all_keys in keys.items():
+            for some in batched(all_keys, BATCH_ITEMS_MAX, strict=False):
+                self._partitions.submit(partition, SetTombstones(queue, some))
+
+    def complete_later(self, machine: QueueMachine) -> None:
+        """Notify the callers of the tasks that a partition has cancelled after the request.
+
+        Those are the retries that meet a tombstone, and the marked tasks whose workers do not stop
+        them. No request may be waiting by then, so the node does what a worker would have done.
+        """
+        for queue, sequence in machine.take_cancelled():
+            self._cancelled.append((queue, machine.partition, sequence))
+        if self._cancelled and not self._is_completing:
+            self._is_completing = True
+            self._tasks.spawn(self._complete_all())
+
+    async def _complete_all(self) -> None:
+        try:
+            while self._cancelled:
+                count = min(len(self._cancelled), COMPLETIONS_AT_ONCE)
+                batch = [self._cancelled.popleft() for _ in range(count)]
+                await asyncio.gather(*(self._complete(*message) for message in batch))
+        finally:
+            self._is_completing = False
+
+    async def _complete(self, queue: str, partition: int, sequence: int) -> None:
+        try:
+            situation = await self._situations.of_message(queue, partition, sequence)
+            steps = self._notifier.notifications_for(queue, situation.message)
+            entry = self._view.queues.get(queue)
+            if (
+                steps is None
+                or entry is None
+                or await self._situations.runs_again(entry, situation)
+            ):
+                return
+            failure = await self._notifier.notify(situation.id, steps, ALL_RIGHTS, COMPLETION_S)
+        except DssError as error:
+            failure = error.message
+        if failure:
+            log.warning(
+                "queue %r: the callers of cancelled message %s were not notified. Cancel it again "
+                "to notify them: %s", queue, message_id(partition, sequence), failure,
+            )  # fmt: skip
 
     @supervised
     async def _trim_histories(self) -> None:
