@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
-from dss.base.levels import BACKUP_MARKS_LEVEL
+from dss.base.levels import BACKUP_MARKS_LEVEL, TASK_RECORDS_LEVEL
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
@@ -38,14 +38,18 @@ from dss.base.limits import (
     VISIBILITY_MS_DEFAULT,
     VISIBILITY_MS_MAX,
 )
+from dss.base.task_ids import NAME_CHARS_MAX
 from dss.server.core.machine import CommandCodec
 from dss.server.core.queues.endings import MOVED, Ending
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.task_records import TaskRecord
 
 DEAD_LETTER_HEADERS_ADDED: Final = 4
 """How many headers are added to a message when it moves to a `dead_letter_queue`."""
 RATE_BURST_MS_DEFAULT: Final = 100
 """A bucket holds the tokens of this long by default, so that none is lost during a log write."""
+HOLD_MS_MAX: Final = 60_000
+"""The longest `HoldDeliveries`. A queue stands still for this long if the holder's node fails."""
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 Body = Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]
@@ -67,6 +71,11 @@ Counter = Annotated[int, msgspec.Meta(ge=0)]
 MarkStep = Literal["begin", "seal", "renew", "end"]
 PauseMs = Annotated[int, msgspec.Meta(ge=0, le=PAUSE_MS_MAX)]
 FlowLimit = Annotated[int, msgspec.Meta(ge=1, le=FLOW_LIMIT_MAX)]
+TaskKeys = Annotated[
+    tuple[Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)], ...],
+    msgspec.Meta(max_length=BATCH_ITEMS_MAX),
+]
+"""Values of `task_key`."""
 
 
 class Rate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -331,6 +340,8 @@ class RestoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, gc=False)
     report: FailureReport | None = None
     moved_from: Counter | None = None
     """`Failure.incarnation`, if the message was moved to this queue after failing in another."""
+    aliases: TaskKeys = ()
+    """The sends that were merged into this message. The field is ignored below feature level 8."""
 
 
 class RestoredEntry(RestoredMessage, frozen=True, omit_defaults=True, gc=False, kw_only=True):
@@ -355,6 +366,26 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
 
+class RestoredRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """An ended record of a backup. Its position follows those of all messages of its restore."""
+
+    record: TaskRecord
+    position: Annotated[int, msgspec.Meta(ge=1)]
+    message: Message | None = None
+    """The payload that the record keeps."""
+
+
+class RestoreRecords(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Do as `Restore` for ended records."""
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    queue: Name
+    incarnation: Counter
+    id: DedupId
+    records: Annotated[tuple[RestoredRecord, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
+
+
 Sequences = Annotated[tuple[Counter, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
 
 
@@ -376,6 +407,69 @@ class Cancel(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: Name
     sequence: Counter
     leased: bool = False
+
+
+class CancelTasks(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Do as `Cancel` for many messages: those in `sequences`, and those that have one of `keys`.
+
+    With `leased`, each of `keys` gets a tombstone, even if it has no message in this partition. So
+    does the key of each message that is marked. The result is `Cancelled`.
+    """
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    queue: Name
+    sequences: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
+    keys: TaskKeys = ()
+    leased: bool = True
+
+
+class SetTombstones(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Place or renew the tombstones of `keys` for a minute, or with `remove` delete them.
+
+    A partition keeps a tombstone by itself only while it has the marked lease.
+    """
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    queue: Name
+    keys: TaskKeys
+    remove: bool = False
+
+
+class HoldDeliveries(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Deliver nothing from a queue for `duration_ms`, or with 0 end the hold of `holder`.
+
+    Holds are independent of each other, and of `Pause` and `Resume`.
+    """
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    queue: Name
+    holder: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+    """A random number that identifies the hold."""
+    duration_ms: Annotated[int, msgspec.Meta(ge=0, le=HOLD_MS_MAX)]
+
+
+class TrimRecords(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Drop the expired records and tombstones of all queues, and close the pages that are old.
+
+    The leader proposes this from `QueueMachine.records_due_ms` on. The result is a `BulkResult`,
+    whose `until` is the part of `optional` that is yet to be dropped.
+    """
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    optional: Counter = 0
+    """Also drop about this many of the oldest records of kinds without a result TTL."""
+
+
+class RefuseResults(msgspec.Struct, frozen=True):
+    """Set whether acks and rejects store their outcomes without their results."""
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    refuse: bool
 
 
 class TrimHistory(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -510,6 +604,41 @@ class AckReceiptRanges(msgspec.Struct, frozen=True, omit_defaults=True):
         return Ack(self.queue, tuple(deliveries), ending=self.ending)
 
 
+class TaskResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a task has returned."""
+
+    value: Body
+    """Opaque JSON."""
+    ttl_ms: TtlMs
+    name: Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)] = ""
+    """The task's `fitting_name`, for the record of a message that has no kind."""
+
+
+Results = Annotated[tuple[TaskResult | None, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
+"""One item for each delivery of a command, in the same order."""
+
+
+class AckWithResults(Ack, frozen=True, omit_defaults=True):
+    """An `Ack` that stores results. It is a command of its own, so an older leader refuses it."""
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    results: Results = ()
+
+
+class AckRangesWithResults(AckReceiptRanges, frozen=True, omit_defaults=True):
+    """The compact form of `AckWithResults`."""
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    results: Results = ()
+
+    def expand(self) -> AckWithResults:
+        """Return the equivalent `AckWithResults`."""
+        deliveries = AckReceiptRanges.expand(self).deliveries
+        return AckWithResults(self.queue, deliveries, ending=self.ending, results=self.results)
+
+
 class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
     """Report that processing failed. The messages become visible again after `delay_ms`."""
 
@@ -542,6 +671,15 @@ class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
     report: FailureReport | None = None
     """See `Fail.report`."""
     unstarted: bool = False
+    """If True, refund the tokens. From feature level 8, the delivery is not an attempt either."""
+
+
+class RejectWithResults(Reject, frozen=True, omit_defaults=True):
+    """A `Reject` that stores results. See `AckWithResults`."""
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    results: Results = ()
 
 
 class Release(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -576,6 +714,19 @@ class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     draining: bool = False
     """Like `started`, but the consumer is shutting down, so an expiry is not an interruption."""
+
+
+class Start(Extend, frozen=True, omit_defaults=True):
+    """An `Extend` that reports a start, whatever `started` says. The result is `Started`."""
+
+    since_level: ClassVar[int] = TASK_RECORDS_LEVEL
+
+    before_start: bool = False
+    """If True, the consumer waits for the result, so a cancelled message ends instead."""
+    at_most_once: bool = False
+    """If True, the message is never delivered again by itself. It becomes a dead letter instead,
+    unless its consumer releases it as `unstarted` or `snoozed`.
+    """
 
 
 class Pause(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -693,6 +844,16 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "cancel": Cancel,
     "trim_history": TrimHistory,
     "mark_backup": MarkBackup,
+    "ack_results": AckWithResults,
+    "ack_ranges_results": AckRangesWithResults,
+    "reject_results": RejectWithResults,
+    "start": Start,
+    "cancel_tasks": CancelTasks,
+    "set_tombstones": SetTombstones,
+    "hold_deliveries": HoldDeliveries,
+    "trim_records": TrimRecords,
+    "refuse_results": RefuseResults,
+    "restore_records": RestoreRecords,
 }
 
 
@@ -729,6 +890,7 @@ class Restored(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     messages: int
     dead: int
     history_added: int = 0
+    records_added: int = 0
 
 
 class Marked(msgspec.Struct, frozen=True, gc=False):
@@ -790,6 +952,24 @@ class Settled(msgspec.Struct, frozen=True, gc=False):
     """
 
     stale: tuple[int, ...] = ()
+
+
+class Started(Settled, frozen=True, gc=False):
+    """The result of `Start`. `stale` also lists the deliveries in `cancelled`."""
+
+    cancelled: tuple[int, ...] = ()
+    """The deliveries that have ended as cancelled instead of starting, by their index."""
+
+
+class Cancelled(msgspec.Struct, frozen=True, gc=False):
+    """The result of `CancelTasks`. It omits the messages that were not in the queue."""
+
+    ended: tuple[int, ...] = ()
+    """The sequence numbers of the waiting messages, which have ended."""
+    leased: tuple[tuple[int, int], ...] = ()
+    """(sequence number, delivery count) of each leased message. With `leased`, it is now marked."""
+    more: bool = False
+    """True if the keys have further messages. The caller must then send the command again."""
 
 
 class Withdrawn(msgspec.Struct, frozen=True, gc=False):
