@@ -33,8 +33,9 @@ Messages:
 
 Running and stopping tasks:
 
-* `starts.py`: checks a task's lease when the pool starts it.
-* `outcomes.py`: handles snoozes, and frees the slots of a task that has ended.
+* `starts.py`: records a task's start, and checks its lease, when the pool has a slot for it.
+* `lease_keeper.py`: extends the lease of a task that holds the worker's GIL.
+* `outcomes.py`: handles snoozes, and settles a task that has ended.
 * `running.py`: passes a running task's progress to its worker, and a cancellation to the task.
 * `reruns.py`: resets a task that a user runs again.
 * `activity.py`: describes the tasks in heartbeats, and interrupts a cancelled one.
@@ -48,7 +49,7 @@ Results:
 * `result_store.py`: the backend's reads and writes in the cache.
 * `chords.py`: sends a chord's body once its header has finished.
 * `cancellations.py`: stores the results of cancelled tasks.
-* `waiters.py`: ends the wait for a result that will never be stored.
+* `waiters.py`: ends the wait for a result that its task has not stored.
 * `final_results.py`: gives a result to the tasks that no worker receives.
 
 Outages:

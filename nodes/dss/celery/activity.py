@@ -11,7 +11,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from billiard.einfo import ExceptionWithTraceback
 from celery.concurrency import asynpool, prefork
 from celery.exceptions import Ignore, Reject, Retry, Terminated, WorkerLostError
 from celery.worker import state
@@ -33,9 +32,8 @@ _SHARED_CHILD: Final = "without `-O fair`, killing its process could hit the nex
 _REPLACED: Final = "Replaced by new task"
 """The text of the `Ignore` that ends a task in `Task.replace`."""
 
-STARTED: Final = Ending("started")
-"""The outcome of a task that is acknowledged before its end."""
 _SUCCEEDED: Final = Ending("succeeded")
+_KILLED: Final = (KeyboardInterrupt, SystemExit, Terminated, WorkerLostError)
 
 _mutex: Final = threading.RLock()
 
@@ -46,9 +44,10 @@ def sample(worker: Backlog, subscription: Subscription) -> Sample:
     requests = list(filter(None, [weak() for weak in state.active_requests.data.copy()]))
     running = [
         Running(
-            delivery.message, _began_s(one), _interrupter(pool, one), one.name, one.id,
-            delivery.is_cancelled, one.worker_pid if isinstance(pool, prefork.TaskPool) else 0,
-            one.acknowledged, _progress_json(one), partial(_request_stop, one),
+            delivery.message, _began_s(one), _interrupter(pool, one), name=one.name,
+            task_id=one.id, cancelling=delivery.is_cancelled,
+            pid=one.worker_pid if isinstance(pool, prefork.TaskPool) else 0,
+            progress_json=_progress_json(one), request_stop=partial(_request_stop, one),
         )
         for one in requests
         if (delivery := getattr(one.message, "delivery", None))
@@ -58,7 +57,8 @@ def sample(worker: Backlog, subscription: Subscription) -> Sample:
 
 
 def _began_s(request: Any) -> float:
-    return float(clock_s() - max(0.0, time.time() - request.time_start))
+    elapsed_s = time.time() - request.time_start if request.time_start else 0.0
+    return clock_s() - max(0.0, elapsed_s)
 
 
 def _progress_json(request: Any) -> str:
@@ -122,11 +122,10 @@ def finish(request: Any, failure: Any) -> bool:
     delivery = request.message.delivery
     with _mutex:
         had_ended, delivery.has_ended = delivery.has_ended, True
-    if had_ended or not request.time_start:
+    if had_ended:
         return False
     outcome: Outcome = "succeeded"
-    error = getattr(failure, "exception", failure)
-    error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+    error = subprocesses.error_of(failure)
     if isinstance(error, Terminated) and not request._already_cancelled:
         outcome = "cancelled"  # Celery marks it as revoked.
     elif delivery.is_cancelled and error is not None and not isinstance(error, Retry):
@@ -142,7 +141,9 @@ def finish(request: Any, failure: Any) -> bool:
     delivery.subscription.heartbeats.finish(
         request.name, request.id, _began_s(request), outcome, delivery.reason
     )
-    if not request.acknowledged:
+    # A cold shutdown kills a task without storing a result. Without an outcome, it counts as lost.
+    is_lost = request._already_cancelled and outcome == "failed" and isinstance(error, _KILLED)
+    if not is_lost:
         delivery.ending = _ending(outcome, delivery.reason, delivery.traceback)
     return outcome == "cancelled" and bool(delivery.is_cancelled)
 
@@ -158,16 +159,17 @@ def _ending(outcome: Outcome, reason: str, traceback: str) -> Ending:
     return Ending(outcome, reason, tuple(report.items()))
 
 
-def finish_revoked(request: Any, has_expired: bool) -> None:
+def finish_revoked(request: Any, has_expired: bool, has_succeeded: bool) -> None:
     """Record that Celery has discarded or terminated a task, before it acknowledges the task."""
     delivery = request.message.delivery
     with _mutex:
         had_ended, delivery.has_ended = delivery.has_ended, True
-    if not request.acknowledged:
-        delivery.ending = Ending("expired" if has_expired else "cancelled")
+    outcome: Final = "succeeded" if has_succeeded else "cancelled"
+    if not had_ended or has_succeeded:
+        delivery.ending = Ending("expired" if has_expired else outcome)
     if not (had_ended or has_expired):
-        began_s = _began_s(request) if request.time_start else clock_s()
-        delivery.subscription.heartbeats.finish(request.name, request.id, began_s, "cancelled")
+        heartbeats = delivery.subscription.heartbeats
+        heartbeats.finish(request.name, request.id, _began_s(request), outcome)
 
 
 def _runs_again(request: Any, error: BaseException) -> bool:

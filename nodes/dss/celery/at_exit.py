@@ -20,6 +20,12 @@ EXIT_S: Final = 3.0
 _publishers: Final[dict[int, WeakSet[Connection]]] = defaultdict(WeakSet)
 _readers: Final[dict[int, WeakSet[Connection]]] = defaultdict(WeakSet)
 _queues: Final[dict[int, dict[str, Connection]]] = defaultdict(dict)
+_closed: Final[dict[int, list[Connection]]] = defaultdict(list)
+
+
+def settle_tasks(connection: Connection) -> None:
+    """At exit, send the outcomes of the tasks that have outlived their closed connection."""
+    _closed[os.getpid()].append(connection)
 
 
 def flush_events(connection: Connection) -> None:
@@ -37,10 +43,13 @@ def delete_result_queue(connection: Connection, name: str) -> None:
 def _clean_up() -> None:
     pid, deadline_s = os.getpid(), clock_s() + EXIT_S
 
-    def run(connection: Connection, work: Callable[..., Awaitable[None]], *args: str) -> None:
+    def run(connection: Connection, work: Callable[..., Awaitable[None]], *args: object) -> None:
         with suppress(DssError, TimeoutError):
             connection.dss.run(lambda _: asyncio.wait_for(work(*args), deadline_s - clock_s()))
 
+    for connection in _closed[pid]:
+        run(connection, connection.inbox.settled, EXIT_S)
+        connection.keeper.close()
     for connection in list(_publishers[pid]):
         run(connection, connection.publisher.close)
     for connection in list(_readers[pid]):  # A consumer would create its queue again.

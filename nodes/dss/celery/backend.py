@@ -21,7 +21,7 @@ from dss.celery.settings import DRIVER, OUTAGE
 from dss.celery.waiters import Waiters
 from dss.client import sync
 from dss.client.clock import clock_s
-from dss.client_common.task_tracker import REDRIVEN_BACKOFF
+from dss.client.sync.task_tracker import REDRIVEN_BACKOFF
 
 ON_INTERVAL_S: Final = 1.0
 """How often a wait for results calls `on_interval`, with which Celery checks for failed parents."""

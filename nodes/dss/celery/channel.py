@@ -1,6 +1,5 @@
 """A kombu channel: the AMQP operations that kombu's producers, consumers and queues call."""
 
-import asyncio
 import re
 import time
 from collections.abc import Callable, Coroutine
@@ -38,7 +37,7 @@ from dss.celery.connection import SETTLE_S, Connection
 from dss.celery.envelope import Envelope, encode, message_ttl
 from dss.celery.inbox import Consumer, Delivery, Outcome, Window
 from dss.celery.large_messages import LOST_REASON, fail_lost_task
-from dss.celery.outages import BACKOFF, in_main_loop, wait_out
+from dss.celery.outages import BACKOFF, in_main_loop, wait_out, waiter
 from dss.celery.publisher import dedup_scope
 from dss.celery.queue_lengths import QueueLengths
 from dss.celery.queues import Declaration
@@ -48,8 +47,6 @@ from dss.client.clock import clock_s
 from dss.client.queues.snooze import Snooze
 
 EXCHANGE_TYPES: Final = frozenset(("direct", "topic", "fanout"))
-START_S: Final = 5.0
-"""How long a task waits for the nodes to record its start. The worker's main loop waits too."""
 COMMAND_S: Final = 15.0
 """How long a control command is retried. Workers restore a lost binding within this time."""
 _RPC_QUEUE: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f-]{17}")
@@ -95,31 +92,42 @@ class Message(kombu.Message):  # type: ignore[misc] # kombu has no types
     delivery: Delivery
     is_guarded = False
     """True if the worker's pool calls `start` for this task (starts.py)."""
+    _has_ended = False
 
-    def start(self) -> bool:
-        """Record that work on the message starts. If it must not, release it and return False."""
-        # A task that the application has acknowledged early has no lease, and is not redelivered.
-        is_started = self.record_start(final_delivery=True) or self._state == "ACK"
-        if not is_started:
-            self.channel._settle(self.delivery_tag, "release")
-        return is_started
-
-    def record_start(self, *, final_delivery: bool = False) -> bool:
-        """Do as `Subscription.start`, but return False instead of waiting for an outage to end."""
-        subscription, message = self.delivery.subscription, self.delivery.message
-        if not self.delivery.consumer.runs_tasks or subscription.try_start(message):
+    def try_start(self) -> bool:
+        """Return True if the task may start without a request. Otherwise, call `start`."""
+        delivery = self.delivery
+        if not delivery.consumer.runs_tasks:
             return True
-        if subscription.leases.is_certainly_leased(message, clock_s()):
-            start = partial(subscription.start, message, final_delivery=final_delivery)
-            with suppress(DssError, TimeoutError):
-                return bool(self.channel._run(lambda: asyncio.wait_for(start(), START_S)))
+        return not delivery.is_at_most_once and delivery.subscription.try_start(delivery.message)
+
+    def start(self, *, final_delivery: bool = True) -> bool:
+        """Wait until the nodes have recorded the task's start. Return False if it must not run."""
+        with suppress(DssError):
+            start = self.channel._inbox.start
+            return bool(self.channel._run(start, self.delivery, final_delivery=final_delivery))
         return False
+
+    @property
+    def is_unsettled(self) -> bool:
+        """False once the channel has acknowledged, rejected or released the message."""
+        return self.delivery_tag in self.channel._unacknowledged
+
+    def end(self, outcome: Outcome) -> None:
+        """Settle a task that awaits its end, even if its channel has closed."""
+        if not self._has_ended:
+            self._has_ended = True
+            self.channel._unacknowledged.pop(self.delivery_tag, None)
+            self.channel._inbox.settle(self.delivery, outcome)
 
     def snooze(self, snooze: Snooze, is_acknowledged: bool) -> bool:
         """Pause as requested, and requeue the message. Return False if it must be sent again."""
         # The task keeps its slot in the pool until the pause is in effect.
         if self.channel._run(self.delivery.subscription.try_pause, self.delivery.message, snooze):
             snooze = Snooze(snooze.delay)
+        if self.delivery.awaits_end:
+            self.end(snooze)
+            return True
         if not is_acknowledged:
             self.channel._settle(self.delivery_tag, snooze)
         return not is_acknowledged
@@ -290,16 +298,21 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         if (scope := dedup_scope.get()) and message.task_id:
             dedup_id = uuid5(NAMESPACE_OID, f"{next(scope)} {message.task_id}").hex
             message.properties.setdefault("dedup_id", dedup_id)
-        # Merging a chord's body would lose the chord's results.
-        outgoing = encode(message._replace(delivery_info=route), may_merge=scope is None)
+        sender = caller.task if (caller := waiter.get()) else None
+        outgoing = encode(
+            message._replace(delivery_info=route),
+            may_merge=scope is None,  # Merging a chord's body would lose the chord's results.
+            sender_id=sender and sender.task_id,
+        )
+        is_task = outgoing.task_id is not None
         if outgoing.headers is not None:
             outgoing.headers.update(final_results.result_headers(message, connection._cluster))
         # A reply to a caller that has gone must not create a queue that nobody deletes.
-        expendable = message.is_transient and not message.is_task
+        expendable = message.is_transient and not is_task
         if queue := _direct_queue(exchange, routing_key):
             exchange, routing_key = "", queue
         if not exchange:
-            if message.task_id is None and message.properties.get("correlation_id"):
+            if not is_task and message.properties.get("correlation_id"):
                 expendable |= _RPC_QUEUE.fullmatch(routing_key) is not None
             create = not expendable or routing_key in connection.queues.declared
             send = partial(publisher.send, routing_key, outgoing, create=create)
@@ -310,7 +323,6 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 publish = partial(publisher.publish_event, exchange, routing_key, outgoing)
                 connection.loop.call_soon_threadsafe(publish)
         elif not exchange.endswith(".pidbox"):
-            is_task = message.is_task
             routed = partial(publisher.publish, exchange, routing_key, outgoing, is_task=is_task)
             if not self._run_waiting(routed) and is_task and not _is_broadcast(exchange):
                 self._refuse_unroutable_task(exchange, routing_key)
@@ -380,7 +392,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             self._has_delivered = True
             callback(message)
             if not (message.is_guarded or message.acknowledged or _is_revoked(delivery)):
-                message.record_start()  # The task has its own strategy, which may bypass the pool.
+                # The task has its own strategy, which may bypass the pool.
+                if not message.try_start():
+                    message.start(final_delivery=False)
 
         self._has_delivered = False
         consumer_tag = consumer_tag or uuid4().hex
@@ -449,7 +463,10 @@ class Channel(base.StdChannel):  # type: ignore[misc]
 
     def _settle(self, delivery_tag: int, outcome: Outcome) -> None:
         delivery = self._unacknowledged.pop(delivery_tag, None)
-        if delivery is not None and self._connection.is_open:
-            if outcome == "ack" and delivery.subscription.limits and _is_revoked(delivery):
-                outcome = "discard"
-            self._inbox.settle(delivery, outcome)
+        if delivery is None or not self._connection.is_open:
+            return
+        if delivery.awaits_end and (outcome != "release" or delivery.has_run()):
+            outcome = "detach"
+        elif outcome == "ack" and delivery.subscription.limits and _is_revoked(delivery):
+            outcome = "discard"
+        self._inbox.settle(delivery, outcome)

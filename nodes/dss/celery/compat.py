@@ -51,6 +51,9 @@ REPLACED: Final = (
     Internal("celery.app.task:Task", "__call__", "cancellations"),
     # starts.py
     Internal(_REQUEST, "_announce_revoked", "the outcomes of revoked and expired tasks"),
+    Internal(_REQUEST, "_apply_result", "terminating tasks"),
+    # outcomes.py
+    Internal(_REQUEST, "_success_was_stored", "the outcomes of killed tasks"),
     # full_queues.py
     Internal("kombu:Producer", "publish", "sends to a full queue"),
     # keys.py
@@ -67,6 +70,8 @@ USED: Final = (
     Internal("celery.result:AsyncResult", "_get_task_meta _maybe_set_cache", "waiting for results"),
     Internal("celery.result:AsyncResult", "_cache", "waiting for results"),
     Internal(_REQUEST, "_context _already_cancelled", "dead letters, snoozes and cancellations"),
+    Internal(_REQUEST, "_already_revoked _worker_lost_info", "the outcomes of killed tasks"),
+    Internal("billiard.pool:ApplyResult", "_scheduled_for", "tasks that a shutdown discards"),
     Internal("celery.concurrency.base:BasePool", "_pool", "time limits and flow control"),
     Internal("celery.concurrency.asynpool:AsynPool", "sched_strategy", "cancellations"),
     Internal(_GEVENT, "_pool_map", "cancellations"),

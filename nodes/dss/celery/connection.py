@@ -14,6 +14,7 @@ from dss.celery import revocations
 from dss.celery.bindings import Bindings
 from dss.celery.inbox import Inbox
 from dss.celery.large_messages import LargeMessages
+from dss.celery.lease_keeper import LeaseKeeper
 from dss.celery.publisher import Publisher
 from dss.celery.queues import Queues
 from dss.celery.settings import Cluster
@@ -67,7 +68,12 @@ class Connection:
         self.revocations = revocations.Revocations(client.cache, self._prefix, expires_s)
         large = self._large = LargeMessages(client.cache, self._prefix)
         self.publisher = Publisher(self.queues, self.bindings, large, self._tracker)
-        self.inbox = Inbox(self.queues, self.revocations, large, lease_s, self._wake)
+        cluster = self._cluster
+        self.keeper = LeaseKeeper(
+            lease_s, endpoints=cluster.endpoints or None, token=cluster.token,
+            ca_file=cluster.ca_file, name="celery lease keeper",
+        )  # fmt: skip
+        self.inbox = Inbox(self.queues, self.revocations, large, self.keeper, lease_s, self._wake)
 
     @property
     def is_open(self) -> bool:
@@ -96,6 +102,8 @@ class Connection:
 
     def _deliver(self) -> bool:
         """Pass the ready messages to their consumers. Return False if there were none."""
+        if self.inbox.started:
+            self.inbox.continue_starts()
         delivered, until_s = False, clock_s() + DELIVER_S
         for _ in range(len(self.inbox.ready)):
             if (delivery := self.inbox.deliver()) is None:
@@ -120,7 +128,7 @@ class Connection:
         try:
             self._deliver()
         finally:
-            if self.inbox.ready:
+            if self.inbox.ready or self.inbox.started:
                 self._wake()
 
     def _reader(self) -> socket.socket:
@@ -169,6 +177,8 @@ class Connection:
                 with suppress(DssError, TimeoutError):
                     self.dss.run(lambda _: asyncio.wait_for(self._close(), CLOSE_S))
         finally:
+            if was_open and not self.inbox.at_most_once:
+                self.keeper.close()
             for end in self._wakeup or ():
                 end.close()
 

@@ -7,6 +7,7 @@ use almost all of the size limit.
 
 import time
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
@@ -17,8 +18,10 @@ from kombu.utils import json
 from dss.base.errors import Invalid
 from dss.base.heartbeats import SNOOZED_HEADER
 from dss.base.limits import DELAY_MS_MAX, HEADER_CHARS_MAX, MESSAGE_PRIORITY_MAX
+from dss.base.task_ids import RETRY_HEADER, TaskKind, fitting_id, fitting_name
 from dss.celery import dedup_ids
 from dss.celery.dedup_ids import DEDUP_HEADER
+from dss.client.queues.task_headers import task_headers
 from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text, warn_not_unique
 
 KEY_HEADER: Final = "dss_key"
@@ -58,10 +61,18 @@ class Envelope(NamedTuple):
     @property
     def is_task(self) -> bool:
         """True for a task in either of Celery's protocols."""
-        if self.task_id is not None:
-            return True
-        # Protocol 1 has no headers. Events and results lack `reply_to`, and are not decoded.
-        return "reply_to" in self.properties and _task_fields(self) is not None
+        return self.identity is not None
+
+    @property
+    def identity(self) -> tuple[str, str] | None:
+        """The id and the name of a task in either of Celery's protocols, or None."""
+        fields: dict[str, Any] | None = self.headers
+        if "task" not in self.headers:
+            # Protocol 1 has no headers. Events and results lack `reply_to`, and are not decoded.
+            fields = _task_fields(self) if "reply_to" in self.properties else None
+        if fields is None or fields.get("id") is None:
+            return None
+        return str(fields["id"]), str(fields["task"])  # An application may choose a UUID as id.
 
     @property
     def is_transient(self) -> bool:
@@ -99,8 +110,12 @@ class Outgoing(NamedTuple):
         }  # fmt: skip
 
 
-def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
-    """Encode a message, and derive its delay, TTL, priority, key and ids."""
+def encode(envelope: Envelope, *, may_merge: bool = True, sender_id: object = None) -> Outgoing:
+    """Encode a message, and derive its delay, TTL, priority, key and ids.
+
+    Args:
+        sender_id: the id of the running task that sends the message, if any.
+    """
     # kombu passes the same properties when it retries a publish, so the retry keeps its id. The id
     # is not sent along, or a consumer that republishes the message would have it dropped.
     chosen_id = envelope.properties.get("dedup_id")
@@ -144,13 +159,24 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
             headers[SNOOZED_HEADER] = "true"
     elif properties.get("expiration") is not None:
         ttl = message_ttl(int(properties["expiration"]) / 1_000)
+    task_id = None
+    if (identity := envelope.identity) is not None:
+        task_id, name = identity
+        headers = task_headers(fitting_id(task_id), _kind(name), headers)
+        if sender_id is not None and str(sender_id) == task_id:
+            headers[RETRY_HEADER] = "1"
     duplicates: list[bool] | None = [] if is_shared and not is_retry else None
     head = json.dumps(envelope._replace(properties=properties)[:-1])
     body = b"%b\n%b" % (head.encode(), envelope.body)
     return Outgoing(
-        body, at, ttl, priority, dedup_id, headers, envelope.task_id, {}, key, unique, is_shared,
+        body, at, ttl, priority, dedup_id, headers, task_id, {}, key, unique, is_shared,
         inherited, duplicates,
     )  # fmt: skip
+
+
+@lru_cache(maxsize=4_096)
+def _kind(name: str) -> str:
+    return TaskKind("celery", 0, fitting_name(name)).header  # Celery's backend has the result.
 
 
 def _scoped_id(envelope: Envelope, dedup_id: Any) -> Any:

@@ -118,7 +118,7 @@ def _backend_of(task: Envelope) -> Any:
     reply_to = task.properties.get("reply_to")
     senders = (app for app in list(_get_active_apps()) if "amqp" in vars(app))
     app = next((app for app in senders if app.thread_oid == reply_to), None) or get_current_app()
-    return task_backend(app, task.headers.get("task"))
+    return task_backend(app, identity[1] if (identity := task.identity) else None)
 
 
 def task_backend(app: Any, name: str | None) -> Any:

@@ -19,6 +19,10 @@ While every consumer has a receive pending, acknowledgements wait for the next r
 then travel in one request, which shares a log write with that receive. While each slot of the
 pool has its next task queued, they wait until they free half of the prefetch limit, so that a busy
 worker needs fewer receives. Both waits end after LINGER_S.
+
+Celery acknowledges a task without `acks_late` when it starts. That only frees the task's place in
+the prefetch window. The task starts with `at_most_once`, and keeps its lease until it has ended,
+even if the connection closes first.
 """
 
 import asyncio
@@ -38,10 +42,12 @@ from dss.celery import activity, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import Envelope, decode, early_eta
 from dss.celery.large_messages import LOST_REASON, RETRY_S, LargeMessages
+from dss.celery.lease_keeper import LeaseKeeper
 from dss.celery.queues import Queues
 from dss.celery.revocations import Revocations
 from dss.celery.running import Slot
 from dss.client.cache.large_values import is_reference
+from dss.client.clock import clock_s
 from dss.client.queues.deferrals import postpone
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
@@ -60,8 +66,11 @@ LINGER_S: Final = 0.01
 """The longest time for which an acknowledgement waits for the next receive."""
 STOP_POLL_S: Final = 0.1
 """How often the I/O thread checks whether the worker stops. Celery's thread may be blocked."""
+START_S: Final = 5.0
+"""How long a task waits for the nodes to record its start. It occupies a slot of the pool."""
 
-Outcome = Literal["ack", "discard", "nack", "reject", "release", "postpone"] | Snooze
+Outcome = Literal["ack", "detach", "discard", "nack", "reject", "release", "postpone"] | Snooze
+"""How to settle a message. `detach` only frees its place in the prefetch window."""
 
 _REASONS: Final = {
     "nack": "the Celery worker requeued it",
@@ -110,6 +119,12 @@ class Delivery:
     reason: str = ""
     """The reason for the dead letter, if it is known."""
     traceback: str = ""
+    is_at_most_once: bool = False
+    """True if the task's start has asked the nodes never to deliver it again."""
+    awaits_end: bool = False
+    """True once such a task has entered the pool. Its end settles it, and Celery's ack does not."""
+    is_dispatched: Callable[[], bool] = lambda: True
+    """Returns False while the prefork pool has not passed that task to a child."""
     has_returned: bool = False
     """True once the task's function has ended in this process. A prefork child has its slot."""
     has_ended: bool = False
@@ -129,9 +144,13 @@ class Delivery:
     def set_returned(self) -> None:
         self.has_returned = True
 
+    def has_run(self) -> bool:
+        """Return True if a task that must not run twice may have begun to run."""
+        return self.awaits_end and self.is_dispatched()
+
 
 class Inbox:
-    """The receiving side of a connection. Only `deliver` and `settle` are for other threads.
+    """The receiving side of a connection. Its first section is for other threads.
 
     Args:
         on_ready: called in the I/O thread when `deliver` has something to deliver.
@@ -142,17 +161,23 @@ class Inbox:
         queues: Queues,
         revocations: Revocations,
         large: LargeMessages,
+        keeper: LeaseKeeper,
         lease_s: float,
         on_ready: Callable[[], None],
     ) -> None:
         self._queues = queues
         self._revocations = revocations
         self._large = large
+        self._keeper = keeper
         self._lease_s = lease_s
         self._on_ready = on_ready
         self._loop = asyncio.get_running_loop()
         self._stop_poll = PeriodicTimer(self._drain_if_stopping, lambda: STOP_POLL_S, self._loop)
         self.ready: deque[Delivery | Exception] = deque()
+        self.started: deque[tuple[Delivery, Callable[[], None]]] = deque()
+        """The tasks for which `start_soon` has a response, each with its callback."""
+        self.at_most_once: set[Delivery] = set()
+        """The unsettled tasks that must not run twice."""
         self._slots = Slots(self._free_slots, prefetches=True)
         self._worker: Backlog | None = None
         self._undelivered: set[str] = set()
@@ -195,6 +220,27 @@ class Inbox:
                 self.schedule_flush()
         return item
 
+    def start_soon(self, delivery: Delivery, then: Callable[[bool], None]) -> None:
+        """Run `start` in the background. `continue_starts` passes its result to `then`."""
+
+        async def start() -> None:
+            may_run = await self.start(delivery)
+            self.started.append((delivery, partial(then, may_run)))
+            self._on_ready()
+            if self._worker is None or self._worker.is_stopping():
+                self._release_started()
+
+        self._post(lambda: delivery.subscription.spawn(start()))
+
+    def continue_starts(self) -> None:
+        """Call the callbacks of `start_soon` that are due."""
+        while self.started:
+            try:
+                _, then = self.started.popleft()
+            except IndexError:  # The I/O thread has just released the task.
+                return
+            then()
+
     def settle(self, delivery: Delivery, outcome: Outcome) -> None:
         """Settle a message in the background, and free its place in the prefetch window."""
         self._outcomes.append((delivery, outcome))
@@ -216,7 +262,8 @@ class Inbox:
         worker = self._worker
         if worker is None or not consumer.runs_tasks or worker.is_stopping():
             return False
-        if 2 * len(self._outcomes) >= consumer.window.limit:
+        window = consumer.window
+        if 2 * (len(window.unsettled) - len(self._outcomes)) <= window.limit or not window.limit:
             return False
         queued = -self._free_slots()
         return queued >= worker.pool_size()
@@ -230,6 +277,40 @@ class Inbox:
     def _post(self, callback: Callable[..., object], *args: object) -> None:
         with suppress(RuntimeError):  # The process is exiting, and has closed its client.
             self._loop.call_soon_threadsafe(callback, *args)
+
+    # --- starting ---------------------------------------------------------------------------
+
+    async def start(self, delivery: Delivery, *, final_delivery: bool = True) -> bool:
+        """Do as `Subscription.start`, but return False instead of waiting for an outage to end."""
+        subscription, message = delivery.subscription, delivery.message
+        if not subscription.leases.is_certainly_leased(message, clock_s()):
+            return False
+        if self._outcomes:
+            # The earlier acks share this log write. They also survive if this task crashes the
+            # process, which would otherwise make dead letters of finished tasks.
+            self._send_outcomes()
+            if not self._is_stocked(delivery.consumer):
+                self._notify()
+        at_most_once = delivery.is_at_most_once
+        if at_most_once:
+            self.at_most_once.add(delivery)
+            self._keeper.add(delivery, subscription.queue.name, message.receipt)
+        with suppress(DssError, TimeoutError):
+            async with asyncio.timeout(START_S):
+                return await subscription.start(
+                    message,
+                    final_delivery=final_delivery and not at_most_once,
+                    at_most_once=at_most_once,
+                )
+        return False
+
+    def _release_started(self) -> None:
+        """Release the tasks that wait for `continue_starts`, because the main loop is ending."""
+        with suppress(IndexError):
+            while True:
+                delivery, _ = self.started.popleft()
+                delivery.subscription.undo_start(delivery.message)
+                self._release([delivery])
 
     # --- settling ---------------------------------------------------------------------------
 
@@ -245,11 +326,20 @@ class Inbox:
     def _flush(self) -> None:
         self._flush_scheduled = False
         self._flushed_s = self._loop.time()
+        self._send_outcomes()
+        self._notify()
+
+    def _send_outcomes(self) -> None:
         releases = defaultdict(list)
         while self._outcomes:
             delivery, outcome = self._outcomes.popleft()
             delivery.consumer.window.unsettled.discard(delivery)
+            if outcome == "detach":
+                continue
             subscription, message = delivery.subscription, delivery.message
+            if delivery.is_at_most_once:
+                self.at_most_once.discard(delivery)
+                self._keeper.remove(delivery)
             if outcome == "ack":  # The application may acknowledge a task before it starts.
                 subscription.leases.unstarted.discard(message.receipt)
             if outcome in ("ack", "discard") and delivery.ending is not None:
@@ -265,6 +355,8 @@ class Inbox:
             elif outcome == "postpone":
                 reason = _REASONS[outcome]
                 subscription.spawn(postpone(subscription.leases, message, RETRY_S, reason))
+            elif outcome == "release" and delivery.is_at_most_once:
+                subscription.spawn(self._release_at_most_once(delivery))
             elif outcome == "release":
                 self._undelivered.discard(message.receipt)
                 releases[subscription].append(message)
@@ -274,7 +366,19 @@ class Inbox:
                 subscription.fail(outcome, message, reason=reason, report=report)
         for subscription, messages in releases.items():
             subscription.release(*messages)
-        self._notify()
+
+    @staticmethod
+    async def _release_at_most_once(delivery: Delivery) -> None:
+        """Requeue a task that has not run. The nodes make a dead letter of one that has.
+
+        Unlike other releases, this one is retried during an outage, because the start may have been
+        recorded. The expiry of the lease would then make a dead letter too.
+        """
+        subscription, message = delivery.subscription, delivery.message
+        if not delivery.has_run():
+            subscription.undo_start(message)
+        if not subscription.leases.is_settling(message):
+            await subscription.leases.settle(subscription.queue.release, message)
 
     def _release(self, deliveries: Iterable[Delivery]) -> None:
         self._outcomes.extend((delivery, "release") for delivery in deliveries)
@@ -307,6 +411,7 @@ class Inbox:
             self._stop_poll.stop()
         elif self._worker.is_stopping():
             self._flush()
+            self._release_started()
             self._slots.drain()
             self._stop_poll.stop()
 
@@ -517,7 +622,7 @@ class Inbox:
             await self._end([key for key in self._subscriptions if key[0] == queue])
 
     async def close(self) -> None:
-        """Stop receiving, and release all messages that are not settled."""
+        """Stop receiving, and release the unsettled messages, except those that await their end."""
         for consumer in list(self._receivers):
             await self.unsubscribe(consumer)
         self._worker = None
@@ -526,4 +631,18 @@ class Inbox:
 
     async def _end(self, keys: list[tuple[str, bool]]) -> None:
         self._flush()
-        await asyncio.gather(*[self._subscriptions.pop(key).end() for key in keys])
+        endings = []
+        for key in keys:
+            subscription = self._subscriptions[key]
+            tasks = [one for one in self.at_most_once if one.subscription is subscription]
+            running = set()
+            for task in tasks:
+                if task.has_run():
+                    running.add(task.message.receipt)
+                else:
+                    subscription.undo_start(task.message)
+                    self.at_most_once.discard(task)
+            if not running:  # Otherwise, `settled` must still find it.
+                del self._subscriptions[key]
+            endings.append(subscription.end(running=running))
+        await asyncio.gather(*endings)

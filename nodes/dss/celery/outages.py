@@ -24,7 +24,7 @@ BACKOFF: Final = Backoff(0.1, 2.0, jitter=True)
 GRACE_S: Final = 10.0
 """How long a task's request is retried during a shutdown. It covers the failover of a node."""
 ACKNOWLEDGED_GRACE_S: Final = 30.0
-"""The same for a task without `acks_late`, whose result is lost if the worker gives up."""
+"""The same for a task without `acks_late`, which does not run again by itself."""
 LOG_S: Final = 30.0
 """How often a waiting request is logged, so that a long outage does not flood the log."""
 

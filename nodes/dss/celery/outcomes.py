@@ -1,18 +1,20 @@
-"""Handles the end of a task in Celery's pool: snoozes, and freeing the task's slots promptly."""
+"""Handles the end of a task in Celery's pool: its snooze, its outcome and its settlement."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
-from celery.exceptions import BackendError, TimeLimitExceeded
+from celery.exceptions import BackendError, TimeLimitExceeded, WorkerLostError
 from celery.utils.serialization import get_pickleable_exception
 from celery.worker import state
 
-from dss.celery import activity, cancellations, keys, reruns, running
+from dss.celery import activity, cancellations, keys, reruns, running, subprocesses
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import SNOOZED
 from dss.celery.outages import ACKNOWLEDGED_GRACE_S, Abandoned, Waiter, bound, waiter
 from dss.client.queues.snooze import Snooze, snooze_in
+from dss.client.queues.task_logs import TaskLabel
 
 
 def run_task(
@@ -58,18 +60,37 @@ def report(request: Any, outcome: Any) -> None:
     """Pass the result of `run_task` to Celery, in the worker's main process."""
     message = request.message
     subscription = message.delivery.subscription
-    if activity.finish(request, _failure_of(outcome)):
-        cancellations.revoke_running(request)
-    elif isinstance(outcome, Snooze):
-        _snooze(request, outcome)
-    elif isinstance(outcome, ExceptionInfo):
-        request.on_failure(outcome)
-    else:
-        if not request.acknowledged and (subscription.limits or _is_stopping()):
-            # Celery leaves this to its main loop, which does not run during a shutdown.
-            request._on_ack, request._on_reject = message.ack_log_error, message.reject_log_error
-        request.on_success(outcome)
+    try:
+        if activity.finish(request, _failure_of(outcome)):
+            cancellations.revoke_running(request)
+        elif isinstance(outcome, Snooze):
+            _snooze(request, outcome)
+        elif isinstance(outcome, ExceptionInfo):
+            request.on_failure(outcome)
+        else:
+            if not request.acknowledged and (subscription.limits or _is_stopping()):
+                # Celery leaves this to its main loop, which does not run during a shutdown.
+                request._on_ack = message.ack_log_error
+                request._on_reject = message.reject_log_error
+            request.on_success(outcome)
+    finally:
+        settle(request)
     subscription.wake()
+
+
+def settle(request: Any) -> None:
+    """Settle a task that Celery has acknowledged at its start, now that it has ended.
+
+    Like a late acknowledgement, this waits until the task's subprocesses have ended and its state
+    is stored. The nodes make a dead letter of a task without an outcome.
+    """
+    message = request.message
+    if not message.delivery.awaits_end:
+        return
+    end = partial(message.end, "release" if message.delivery.ending is None else "ack")
+    after_stop = partial(subprocesses.after_stop, request, end)
+    if (backlog := Backlog.current()) is None or not backlog.hold(request.id, after_stop):
+        after_stop()
 
 
 def _failure_of(outcome: Any) -> Any:
@@ -83,16 +104,41 @@ def _failure_of(outcome: Any) -> Any:
 
 def report_error(request: Any, failure: Any) -> None:
     """Handle the loss of a task's child process."""
-    if activity.finish(request, failure):
-        cancellations.revoke_running(request)
-    else:
-        request.on_failure(failure)
+    error = subprocesses.error_of(failure)
+    is_stopped = request._already_cancelled or request._already_revoked
+    if isinstance(error, SystemExit | KeyboardInterrupt) and not is_stopped:
+        failure = request._worker_lost_info(error)  # This is the error that Celery stores.
+        error = subprocesses.error_of(failure)
+    has_succeeded = isinstance(error, WorkerLostError) and has_stored_success(request)
+    try:
+        if activity.finish(request, None if has_succeeded else failure):
+            cancellations.revoke_running(request)
+        else:
+            request.on_failure(failure)
+    finally:
+        settle(request)
 
 
 def report_timeout(request: Any, soft: bool, timeout: float) -> None:
-    if not soft:
-        activity.finish(request, TimeLimitExceeded(timeout))
-    request.on_timeout(soft, timeout)
+    """Handle a task that has reached a time limit."""
+    if soft:
+        request.on_timeout(soft, timeout)
+        return
+    activity.finish(request, None if has_stored_success(request) else TimeLimitExceeded(timeout))
+    try:
+        request.on_timeout(soft, timeout)
+    finally:
+        settle(request)
+
+
+def has_stored_success(request: Any) -> bool:
+    """Return True if a task was killed only after it had stored its result, as in `on_success`.
+
+    No backend overwrites that result, so the task's status must be `succeeded` too.
+    """
+    stored = request._success_was_stored()
+    request._success_was_stored = lambda: stored  # Celery must come to the same conclusion.
+    return bool(stored)
 
 
 def _snooze(request: Any, snooze: Snooze) -> None:
@@ -100,7 +146,8 @@ def _snooze(request: Any, snooze: Snooze) -> None:
     try:
         if not request.message.snooze(snooze, request.acknowledged):
             again = request.task.signature_from_request(request._context, countdown=snooze.delay)
-            with bound(waiter, Waiter(_is_stopping, ACKNOWLEDGED_GRACE_S)):
+            task = TaskLabel(request.name, request.id, "")
+            with bound(waiter, Waiter(_is_stopping, ACKNOWLEDGED_GRACE_S, task=task)):
                 again.apply_async(**{SNOOZED: True})
         request.send_event("task-retried", exception=str(snooze), traceback=None)
     except Exception, Abandoned:  # As in `Task.retry`, a task that cannot be sent again fails.

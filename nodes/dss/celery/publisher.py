@@ -19,7 +19,7 @@ from dss.celery.queues import Queues
 from dss.celery.settings import OUTAGE
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.task_options import Layouts, send_deduplicated, warn_not_unique
-from dss.client_common.task_tracker import TaskTracker
+from dss.client.sync.task_tracker import TaskTracker
 
 EVENTS_MAX: Final = BATCH_ITEMS_MAX
 """The most events that wait to be sent. Beyond that, the oldest are dropped."""
@@ -94,7 +94,7 @@ class Publisher:
         else:
             message_id = await queue.send(body, **message.options)
         if message.task_id is not None:
-            self._tracker.record(message.task_id, queue.name, message_id)
+            self._tracker.record(message.task_id, queue.name)
         return message_id
 
     async def publish(

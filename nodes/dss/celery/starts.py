@@ -3,15 +3,22 @@
 A transport sees a task only when the worker prefetches it. Celery has no hook before a task starts
 that runs in the worker's main process, so worker.py guards the pool's `on_apply`. Tasks from other
 brokers pass through unchanged.
+
+A task without `acks_late` starts only once the nodes have recorded that, so that it is never
+delivered again. No start is recorded before the task has a slot, or a crash would make dead letters
+of prefetched tasks. The starts of a pool's slots overlap instead, and share their log writes.
 """
 
 import logging
 from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import Any
+from weakref import ref
 
 from celery import signals
 from celery.app.task import Context
+from celery.concurrency import prefork
+from celery.concurrency.asynpool import AsynPool
 from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.exceptions import NotRegistered, WorkerLostError
 from celery.worker import state
@@ -20,7 +27,6 @@ from celery.worker.request import Request
 from dss.celery import activity, keys, outcomes, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.channel import Message
-from dss.client.queues.settings import warn_defeated
 from dss.client.queues.subscription import exhausted_reason
 from dss.client.queues.task_logs import TaskLabel, log_task
 
@@ -44,8 +50,13 @@ def _observe_revocations() -> None:
         request: Any, reason: str, terminated: bool, signum: Any, expired: bool
     ) -> None:
         if isinstance(request.message, Message):
-            activity.finish_revoked(request, bool(expired))
-        announce(request, reason, terminated, signum, expired)
+            has_succeeded = terminated and outcomes.has_stored_success(request)
+            activity.finish_revoked(request, bool(expired), has_succeeded)
+        try:
+            announce(request, reason, terminated, signum, expired)
+        finally:
+            if isinstance(request.message, Message):
+                outcomes.settle(request)
 
     Request._announce_revoked = announce_revoked
 
@@ -62,17 +73,10 @@ def _on_task_unknown(sender: Any, message: Any, name: str, **_: Any) -> None:
 def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
     if isinstance(request.message, Message):
         request.message.is_guarded = True
-        request.message.delivery.ending = activity.STARTED
         subscription = request.message.delivery.subscription
         if subscription.limits and sender.task_buckets.get(request.task.name):
             # It waits for Celery's `rate_limit`. Releasing it for lack of a slot would starve it.
             subscription.mark_throttled(request.message.delivery.message)
-        if subscription.limits and not request.task.acks_late:
-            warn_defeated(
-                subscription.queue.name,
-                "its tasks are acknowledged before they run, so they hold no slot while running. "
-                "Set task_acks_late = True",
-            )
 
 
 class Guard:
@@ -83,6 +87,8 @@ class Guard:
         self._apply = apply
         self._pool_waits = consumer.pool.is_green or isinstance(consumer.pool, ThreadPool)
         """True if tasks wait inside the pool. Other pools get a task once they have a free slot."""
+        self._forks = isinstance(consumer.pool, prefork.TaskPool)
+        self._is_async = self._forks and isinstance(consumer.pool._pool, AsynPool)
 
     def __call__(self, target: Callable[..., Any], args: Any, kwargs: Any, **options: Any) -> Any:
         request: Any = getattr(options.get("accept_callback"), "__self__", None)
@@ -96,18 +102,45 @@ class Guard:
         options["callback"] = partial(outcomes.report, request)
         options["error_callback"] = partial(outcomes.report_error, request)
         options["timeout_callback"] = partial(outcomes.report_timeout, request)
+        if not (self._forks or request.task.acks_late):
+            request.message.channel._connection.keeper.start()
         if delivery.subscription.is_exhausted(delivery.message):
             _dead_letter(request)
         elif self._pool_waits:
             call = _GuardedCall(request, target)
             options.update(accept_callback=call.accept, callback=call.finish)
             return self._apply(call.run, args, kwargs, **options)
-        elif _may_start(request):
+        elif _try_start(request):
             return self._apply(target, args, kwargs, **options)
+        elif self._is_async and not request.acknowledged:
+            apply = partial(self._apply, target, args, kwargs, **options)
+            request.message.channel._inbox.start_soon(
+                delivery, partial(self._continue_start, request, apply)
+            )
+            return None
+        elif _enter_pool(request, request.message.start()):
+            return self._apply(target, args, kwargs, **options)
+        self._free_slot()
+        return None
+
+    def _continue_start(self, request: Any, apply: Callable[[], Any], may_run: bool) -> None:
+        """Pass a task to the prefork pool, whose main loop has not waited for the nodes."""
+        if (may_run and request.revoked()) or not _enter_pool(request, may_run):
+            self._free_slot()
+        elif (job := apply()) is not None:
+            request._apply_result = weak_job = ref(job)
+            request.message.delivery.is_dispatched = partial(_is_dispatched, weak_job)
+
+    def _free_slot(self) -> None:
         if (slots := self._consumer.controller.semaphore) is not None:
             # The release starts the next task, so a direct call would recurse for each skipped one.
             self._consumer.call_soon(slots.release)
-        return None
+
+
+def _is_dispatched(weak_job: Callable[[], Any]) -> bool:
+    """Return False for a job that the pool has not begun to write. A shutdown discards those."""
+    job = weak_job()
+    return job is None or job._scheduled_for is not None
 
 
 class _GuardedCall:
@@ -119,9 +152,10 @@ class _GuardedCall:
         self._started = False
 
     def accept(self, *args: Any) -> None:
-        self._started = _may_start(self._request)
+        request = self._request
+        self._started = _try_start(request) or _enter_pool(request, request.message.start())
         if self._started:
-            self._request.on_accepted(*args)
+            request.on_accepted(*args)
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
         return self._target(*args, **kwargs) if self._started else None
@@ -131,10 +165,24 @@ class _GuardedCall:
             outcomes.report(self._request, result)
 
 
-def _may_start(request: Any) -> bool:
-    """Return True if the task may run. Otherwise, release it."""
-    if request.message.start():
+def _try_start(request: Any) -> bool:
+    """Return True if the task may run without a request to the nodes."""
+    delivery = request.message.delivery
+    # The application may have acknowledged the task itself, which ends its lease.
+    has_lease = delivery.consumer.runs_tasks and not request.acknowledged
+    delivery.is_at_most_once = has_lease and not request.task.acks_late
+    return bool(request.message.try_start())
+
+
+def _enter_pool(request: Any, may_run: bool) -> bool:
+    """Return True if the task runs, given the result of its start. Otherwise, release it."""
+    message = request.message
+    if may_run and message.is_unsettled:
+        message.delivery.awaits_end = message.delivery.is_at_most_once
         return True
+    if message._state == "ACK" and not message.delivery.is_at_most_once:
+        return True  # The application has acknowledged the task, so it has no lease to check.
+    message.channel._settle(message.delivery_tag, "release")
     text = "task %s is not started: it was cancelled or requeued, or its lease may have expired"
     log_task(_log, logging.WARNING, _label(request), text)
     _forget(request)

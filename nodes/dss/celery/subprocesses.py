@@ -30,6 +30,8 @@ _KILL: Final = getattr(signal, "SIGKILL", signal.SIGTERM)
 
 _marks: Final[WeakKeyDictionary[Any, int]] = WeakKeyDictionary()
 """The mark of each request that has entered the pool."""
+_stopped: Final[WeakKeyDictionary[Any, Future[None]]] = WeakKeyDictionary()
+"""By request, the latest stop of its subprocesses."""
 _stops: Final[dict[int, threading.Thread]] = {}
 """By the pid of a child, the latest thread that stops its task's subprocesses."""
 
@@ -101,7 +103,7 @@ def stop_at_time_limit(child: Any, is_stopping: Callable[[], bool]) -> Iterator[
 
 def stop_if_lost(request: Any, on_error: Callable[..., Any], failure: Any, **options: Any) -> None:
     """Handle a task's error. If its child has died, first start to stop its subprocesses."""
-    is_lost = isinstance(_error_of(failure), WorkerLostError | Terminated)
+    is_lost = isinstance(error_of(failure), WorkerLostError | Terminated)
     if is_lost and request is not None and request.worker_pid and _tree_of(request).find():
         _stop(request, then=None)
     on_error(failure, **options)
@@ -111,11 +113,19 @@ def stop_after_soft_limit(mark: int, outcome: Any) -> None:
     """In a child, stop the subprocesses of a task that its soft time limit has failed."""
     if not (isinstance(outcome, tuple) and outcome[0]):
         return
-    error = _error_of(outcome[1])
+    error = error_of(outcome[1])
     cause = error.exc if isinstance(error, Retry) else getattr(error, "__context__", None)
     raised = [one for one in (error, cause) if isinstance(one, BaseException)]
     if any(isinstance(leaf, SoftTimeLimitExceeded) for one in raised for leaf in leaves_of(one)):
         ProcessTree.marked(mark).stop()
+
+
+def after_stop(request: Any, then: Callable[[], object]) -> None:
+    """Call `then` now, or once the task's subprocesses have ended if they are being stopped."""
+    if _stopped and (stopped := _stopped.get(request)) is not None:
+        stopped.add_done_callback(lambda _: then())
+    else:
+        then()
 
 
 def join() -> None:
@@ -124,7 +134,8 @@ def join() -> None:
         thread.join()
 
 
-def _error_of(failure: Any) -> Any:
+def error_of(failure: Any) -> Any:
+    """Return the exception of an `ExceptionInfo`, or any other value unchanged."""
     error = getattr(failure, "exception", failure)
     return error.exc if isinstance(error, ExceptionWithTraceback) else error
 
@@ -156,6 +167,7 @@ def _stop(request: Any, then: Callable[[], object] | None) -> None:
         if not thread.is_alive():
             _stops.pop(other, None)
     stopped: Future[None] = Future()
+    _stopped[request] = stopped
 
     def work() -> None:
         try:

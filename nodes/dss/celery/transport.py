@@ -9,7 +9,7 @@ from kombu.exceptions import ChannelError
 from kombu.transport import base
 
 from dss.base.errors import DssError, Invalid
-from dss.celery import full_queues, ignored_options, settings_repr, starts, worker
+from dss.celery import at_exit, full_queues, ignored_options, settings_repr, starts, worker
 from dss.celery.channel import EXCHANGE_TYPES, Channel
 from dss.celery.connection import Connection
 from dss.celery.outages import wait_out
@@ -25,7 +25,7 @@ class Transport(base.Transport):  # type: ignore[misc]
 
     It reads these `broker_transport_options`:
 
-    * `lease`: seconds until the tasks of a crashed or stalled worker are redelivered (default 15).
+    * `lease`: seconds until a crashed or stalled worker loses its tasks (default 15).
     * `revoke_expires`: seconds for which a revocation is stored (default 366 days).
     * `global_keyprefix`: a prefix for names, after the URL's namespace.
     * `queue_settings`: maps Celery's queue names to arguments of `Queue.create`, such as limits.
@@ -82,7 +82,10 @@ class Transport(base.Transport):  # type: ignore[misc]
 
     def close_connection(self, connection: Connection) -> None:
         """Close the connection and its channels."""
+        was_open = connection.is_open
         connection.close()
+        if was_open and connection.inbox.at_most_once:
+            at_exit.settle_tasks(connection)
 
     def create_channel(self, connection: Connection) -> Channel:
         """Return a new channel."""

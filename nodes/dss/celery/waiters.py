@@ -1,4 +1,4 @@
-"""Ends the wait for a result that will never be stored (client_common/task_tracker.py)."""
+"""Ends the wait for a result that its task has not stored (client/sync/task_tracker.py)."""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -7,14 +7,15 @@ from itertools import chain
 from typing import Any, Final
 
 from celery import states
-from celery.exceptions import TaskRevokedError
+from celery.exceptions import TaskRevokedError, WorkerLostError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import ResultSet
 
+from dss.base.task_states import TaskState
 from dss.celery.settings import DRIVER, OUTAGE, Cluster, broker_cluster
 from dss.client import sync
 from dss.client.queues.task_status import TaskStatus
-from dss.client_common.task_tracker import TaskTracker
+from dss.client.sync.task_tracker import ENDS_WITHOUT_RESULT, TaskTracker
 
 MOVED_KEY: Final = "moved-to-redis"
 """The cache key that shows that `dss move-tasks` has withdrawn tasks, which now run elsewhere."""
@@ -41,7 +42,16 @@ def tracker_of(broker: Cluster) -> TaskTracker:
 
 @cache
 def _tracker(client: sync.Client, _prefix: str) -> TaskTracker:
-    return TaskTracker(client)  # Two applications may choose the same task id.
+    return TaskTracker(client, _ends_wait)  # Two applications may choose the same task id.
+
+
+def _ends_wait(status: TaskStatus) -> bool:
+    return status.state in ENDS_WITHOUT_RESULT or _is_lost(status)
+
+
+def _is_lost(status: TaskStatus) -> bool:
+    """Return True if a task's worker was lost. Nothing stores that, so a late result counts."""
+    return status.state == TaskState.FAILED and status.error_type == WorkerLostError.__name__
 
 
 class Waiters:
@@ -68,7 +78,9 @@ class Waiters:
     def checker(
         self, result: Any, on_interval: Callable[[], object] | None, finished: set[str]
     ) -> Callable[[], None]:
-        """Return an `on_interval` that also raises TaskGone for a result or its earlier steps.
+        """Return an `on_interval` that also raises if a task or an earlier step has no result.
+
+        The error is Celery's WorkerLostError, or else TaskGone.
 
         Args:
             finished: the ids of the tasks that need no lookup. The caller may add to it.
@@ -92,7 +104,7 @@ class Waiters:
             return
         task_id, status = found
         try:
-            if status.state == "deleted" and client.cache.get(broker.prefix + MOVED_KEY):
+            if status.state == TaskState.DELETED and client.cache.get(broker.prefix + MOVED_KEY):
                 finished.add(task_id)
                 return
             key = backend.cache_key(backend.get_key_for_task(task_id))
@@ -102,6 +114,8 @@ class Waiters:
         if stored is not None and backend.decode(stored)["status"] in states.READY_STATES:
             finished.add(task_id)
             return
+        if _is_lost(status):
+            raise WorkerLostError(f"task {task_id} is a dead letter: {status.error}")
         error = TaskGone(f"task {task_id} has ended without a result: its state is {status.state}")
         error.status = status
         raise error
@@ -112,8 +126,8 @@ def _awaited_ids(
 ) -> Iterator[str]:
     """Yield the ids of the unfinished tasks that a result depends on, the earliest step first.
 
-    Stop after a step that waits or runs. The later ones are not sent yet, so each search for one
-    would read all messages and histories of the application's queues in vain.
+    Stop after a step that waits or runs. The later ones are not sent yet, so their lookups would
+    be in vain.
     """
     steps = []
     while result is not None and id(result) not in seen and not _is_ready(result):

@@ -21,7 +21,7 @@ from celery.concurrency import prefork
 from celery.worker import state
 from celery.worker.consumer import Consumer
 
-from dss.celery import compat, greenlets, running, subprocesses, time_limits
+from dss.celery import compat, greenlets, outcomes, running, subprocesses, time_limits
 from dss.celery.backlog import Backlog
 from dss.celery.outages import (
     ACKNOWLEDGED_GRACE_S,
@@ -201,8 +201,8 @@ class _Worker:
         if "correlation_id" not in options:  # The job is not a task.
             return self._on_apply(target, args, kwargs, **options)
         grace_s = GRACE_S if request and request.task.acks_late else ACKNOWLEDGED_GRACE_S
-        options["callback"] = partial(_report, options.get("callback"))
         delivery = request and getattr(request.message, "delivery", None)
+        options["callback"] = partial(_report, delivery and request, options.get("callback"))
         queue = delivery.subscription.queue.name if delivery else ""
         task = TaskLabel(request.name, request.id, queue) if request else None
         if self._shared is not None:
@@ -226,9 +226,16 @@ class _Worker:
         return self._on_apply(run, (), {}, **options)
 
 
-def _report(callback: Callable[[Any], object] | None, outcome: Any) -> None:
-    """Pass a task's outcome to Celery. An abandoned task has none, and stays unacknowledged."""
-    if callback is not None and outcome is not None:
+def _report(request: Any, callback: Callable[[Any], object] | None, outcome: Any) -> None:
+    """Pass a task's outcome to Celery. An abandoned task has none, and stays unacknowledged.
+
+    Args:
+        request: None if another broker has delivered the task.
+    """
+    if outcome is None:
+        if request is not None:
+            outcomes.settle(request)
+    elif callback is not None:
         callback(outcome)
 
 
@@ -264,7 +271,7 @@ def _run(caller: Waiter, work: Callable[..., Any], /, *args: Any, **options: Any
     try:
         return work(*args, **options)
     except Abandoned as error:
-        text = "%s: the shutdown ends a waiting task, which only acks_late runs again: %s"
+        text = "%s: the shutdown ends a waiting task. Without acks_late, it is a dead letter: %s"
         log_task(_log, logging.ERROR, caller.task or TaskLabel("task", None, ""), text, error)
         return None
     finally:

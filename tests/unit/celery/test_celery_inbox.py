@@ -22,7 +22,7 @@ class BusyWorker:
     """An inbox whose consumer waits for capacity, while `queued` tasks wait for the pool."""
 
     def __init__(self, limit: int, queued: int, *, is_stopping: bool = False) -> None:
-        self.inbox = Inbox(Mock(), Mock(), Mock(), 15.0, Mock())
+        self.inbox = Inbox(Mock(), Mock(), Mock(), Mock(), 15.0, Mock())
         self.inbox._worker = Mock(
             free_slots=lambda: -queued, pool_size=lambda: POOL_SIZE, is_stopping=lambda: is_stopping
         )
@@ -33,6 +33,9 @@ class BusyWorker:
     async def ack(self) -> int:
         """Acknowledge a task, and return how many acknowledgements have been sent so far."""
         delivery = Delivery(self.consumer, self.subscription, Mock(body_bytes=b""))
+        window = self.consumer.window
+        if not self.inbox._outcomes:  # A receive has filled the window since the last flush.
+            window.unsettled = {Mock() for _ in range(window.limit)}
         self.inbox.settle(delivery, "ack")
         await asyncio.sleep(0)
         return self.subscription.ack.call_count
