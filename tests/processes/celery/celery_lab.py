@@ -17,6 +17,7 @@ from helpers.processes.dss_up import environment
 from helpers.waiting import wait_until
 
 TIMEOUT_S = 90
+POOLS = ["prefork", "threads", "gevent", "solo"]
 
 
 def url_of(cluster, namespace, token=""):
@@ -103,6 +104,20 @@ class Lab:
 
     def wait_for_run(self, line):
         wait_until(f"a task records {line!r}", lambda: self.runs()[line], TIMEOUT_S)
+
+    def expect(self, result, **fields):
+        """Wait until a task's status has these values, and return it."""
+        seen = []
+
+        def matches():
+            seen[:] = [self.queue().status(result.id)]
+            return all(getattr(seen[0], name) == value for name, value in fields.items())
+
+        try:
+            wait_until(f"the status has {fields}", matches, 30)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {seen}") from None
+        return seen[0]
 
     def wait_until_empty(self):
         def empty():

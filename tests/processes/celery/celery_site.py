@@ -1,5 +1,6 @@
 """A Celery application for tests. Its tasks append a line to the file RUNS for each run."""
 
+import ctypes
 import json
 import logging
 import os
@@ -93,6 +94,21 @@ def create_app(settings):
     def lingering(name):
         """End like `stepped`, and then stay in a handler until the file `name` says to leave."""
         return stepped(name)
+
+    def notify(task, value, task_id, args, kwargs):
+        if value == "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
+        time.sleep(3_600)
+
+    @app.task(name="notifying", on_success=notify, shared=False)
+    def notifying(ending):
+        """Store a result, and then crash or hang in a handler."""
+        return ending
+
+    @app.task(name="frozen", shared=False)
+    def frozen(seconds):
+        record("frozen")
+        ctypes.PyDLL(None).sleep(seconds)  # This call does not release the GIL.
 
     @app.task(name="poll", bind=True, max_retries=None, shared=False)
     def poll(self, name):

@@ -71,22 +71,7 @@ def test_one_slot_and_a_delayed_unique_task__retries_and_chords_still_finish(lab
     assert retried.get(TIMEOUT_S) == 1
     header = [lab.task("add", number, 0, unique_id="x") for number in range(4)]
     assert chord(header, lab.task("total", unique_id="x"), app=lab.app).delay().get(TIMEOUT_S) == 6
-    assert "fair or limited" not in lab.output(worker)
     assert lab.output(worker).count("Check its spelling") == 1
-
-
-@pytest.mark.slow
-def test_limit_set_under_a_default_worker__warns_once_about_early_acks(lab):
-    worker = lab.worker()
-
-    def warnings():
-        lab.task("add", 1, 2).delay().get(TIMEOUT_S)
-        return lab.output(worker).count("Set task_acks_late")
-
-    assert warnings() == 0
-    lab.queue().create(max_in_flight=1)
-    wait_until("the worker warns", warnings, TIMEOUT_S)
-    assert warnings() == 1
 
 
 @pytest.mark.slow

@@ -11,13 +11,11 @@ from celery.exceptions import Reject, TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery_lab import TIMEOUT_S, Lab
 
-import dss.client
 from dss.celery import TaskGone
 from dss.celery.waiters import MOVED_KEY, tracker_of
 from dss.client import Conflict
-from dss.client.queues.queue import requests_of
-from dss.client.queues.requests import Ending, QueueRequests
-from dss.client_common import task_tracker
+from dss.client.queues.requests import QueueRequests
+from dss.client.sync import task_tracker
 from helpers.processes.dss_up import environment
 from helpers.waiting import wait_until
 
@@ -39,20 +37,6 @@ class LifeLab(Lab):
         self.step(name, step)
         return self.task("stepped", name).apply_async(**options)
 
-    def expect(self, result, **fields):
-        """Wait until a task's status has these values, and return it."""
-        seen = []
-
-        def matches():
-            seen[:] = [self.queue().status(result.id)]
-            return all(getattr(seen[0], name) == value for name, value in fields.items())
-
-        try:
-            wait_until(f"the status has {fields}", matches, 30)
-        except AssertionError as error:
-            raise AssertionError(f"{error}: {seen}") from None
-        return seen[0]
-
     def history(self, result):
         return [entry.state for entry in self.queue().history(id=result.id)]
 
@@ -64,17 +48,6 @@ class LifeLab(Lab):
     def forget_sends(self):
         """Make this process like one that has only the ids of its tasks."""
         tracker_of(self.app.backend._cluster)._tasks.clear()
-
-    def wait_until_found(self, result):
-        tracker = tracker_of(self.app.backend._cluster)
-
-        def is_found():
-            with pytest.raises(ResultTimeout) as raised:
-                result.get(0.2)
-            assert not isinstance(raised.value, TaskGone)
-            return tracker._tasks[result.id].message_id
-
-        wait_until("the waiter finds the message", is_found, TIMEOUT_S)
 
 
 @pytest.fixture
@@ -108,15 +81,12 @@ def test_task__shows_its_progress_and_outcome_and_can_be_cancelled(lab, pool, ac
         if status.progress == {"step": "two"}:
             lab.step("good", "return")
     assert (status.state, good.get(TIMEOUT_S)) == ("succeeded", 1)
-    assert lab.history(good) == ["succeeded" if acks_late else "acknowledged"]
+    assert lab.history(good) == ["succeeded"]
 
     bad = lab.send("bad", "retry")
     status = lab.expect(bad, state="failed", attempts=4, error_type="KeyError")
-    if acks_late:
-        assert "KeyError" in status.traceback
-        lab.expect_history(bad, "failed", "retried", "retried", "retried")
-    else:
-        lab.expect_history(bad, *["acknowledged"] * 4)
+    assert "KeyError" in status.traceback
+    lab.expect_history(bad, "failed", "retried", "retried", "retried")
 
     running = lab.send("running", "one")
     lab.expect(running, progress={"step": "one"})
@@ -205,29 +175,6 @@ def test_cancellation_after_the_function_has_ended__keeps_the_stored_outcome(lab
     assert lab.queue().cancel(result.id).state == "cancelled"
 
 
-def test_late_report_of_a_retry__does_not_end_the_message_that_the_retry_has_sent(lab):
-    queue = lab.queue()
-    queue.create(history=3_600)
-    task_id = lab.task("add", 1, 2).apply_async(retries=1).id
-    [message] = queue.receive(wait=None)
-    report = {"name": "add", "task_id": task_id, "outcome": "retried", "reason": "busy"}
-    heartbeat = {"worker": "w", "framework": "celery", "slots": 2}
-    heartbeat["recent"] = [report | {"duration_ms": 1, "ago_ms": 0}]
-
-    async def acknowledge_and_report():
-        async with dss.client.connect(lab.cluster.endpoints()) as client:
-            requests = requests_of(client.queue(queue.name))
-            await requests.ack(message.receipt, ending=Ending("started"))
-            await asyncio.sleep(0.3)
-            await requests.call("heartbeat", heartbeat)
-
-    asyncio.run(acknowledge_and_report())
-    assert [status.state for status in queue.watch(task_id)] in (
-        ["running", "acknowledged"],
-        ["acknowledged"],
-    )
-
-
 def test_prefetched_task__is_cancelled_and_never_starts(lab):
     lab.worker("-c", "1")
     first = lab.send("first", "silent")
@@ -307,15 +254,16 @@ def test_purge__ends_the_wait_for_a_task_and_for_its_workflow(lab):
         assert raised.value.status.state == "deleted"
 
 
-def test_wait_for_a_workflow__searches_only_for_a_step_that_can_have_been_sent(lab, monkeypatch):
-    searched, search = [], task_tracker._search
+def test_wait_for_a_workflow__looks_up_only_a_step_that_can_have_been_sent(lab, monkeypatch):
+    unsent_lookups, locate = [], task_tracker._locate
 
-    def recording_search(client, task_id, queues):
-        searched.append(task_id)
-        return search(client, task_id, queues)
+    def recording_locate(client, task_id, task, queues):
+        if not task.queue:  # This process has not sent the task.
+            unsent_lookups.append(task_id)
+        return locate(client, task_id, task, queues)
 
     monkeypatch.setattr("dss.celery.backend.ON_INTERVAL_S", 0.05)
-    monkeypatch.setattr(task_tracker, "_search", recording_search)
+    monkeypatch.setattr(task_tracker, "_locate", recording_locate)
     add, more = lab.task("add", 1, 2), lab.task("add", 1)
     chained = (add.clone() | more.clone() | more.clone()).delay()
     others = [
@@ -325,17 +273,17 @@ def test_wait_for_a_workflow__searches_only_for_a_step_that_can_have_been_sent(l
     for result in (chained, *others):
         with pytest.raises(ResultTimeout):
             result.get(0.3)
-    assert searched == []
+    assert unsent_lookups == []
 
     lab.queue().ack(*lab.queue().receive(wait=None))
     lab.app.backend.mark_as_done(chained.parent.parent.id, 3)
 
-    def is_next_step_searched():
+    def is_next_step_looked_up():
         with pytest.raises(ResultTimeout):
             chained.get(0.2)
-        return chained.parent.id in searched
+        return chained.parent.id in unsent_lookups
 
-    wait_until("the second step is searched for", is_next_step_searched, 30)
+    wait_until("the second step is looked up", is_next_step_looked_up, 30)
 
 
 @pytest.mark.parametrize("history", [None, 3_600])
@@ -343,8 +291,6 @@ def test_purge__ends_a_wait_in_another_process(lab, history):
     lab.queue().create(history=history)
     result = lab.task("add", 1, 2).delay()
     lab.forget_sends()
-    if not history:
-        lab.wait_until_found(result)
     lab.queue().purge()
     with pytest.raises(TaskGone, match="deleted"):
         result.get(TIMEOUT_S)
