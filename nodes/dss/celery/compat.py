@@ -53,7 +53,7 @@ REPLACED: Final = (
     Internal(_REQUEST, "_announce_revoked", "the outcomes of revoked and expired tasks"),
     Internal(_REQUEST, "_apply_result", "terminating tasks"),
     # outcomes.py
-    Internal(_REQUEST, "_success_was_stored", "the outcomes of killed tasks"),
+    Internal(_REQUEST, "_retry_worker_lost _success_was_stored", "the outcomes of killed tasks"),
     # full_queues.py
     Internal("kombu:Producer", "publish", "sends to a full queue"),
     # keys.py

@@ -103,13 +103,17 @@ def _failure_of(outcome: Any) -> Any:
 
 
 def report_error(request: Any, failure: Any) -> None:
-    """Handle the loss of a task's child process."""
+    """Handle the loss of a task's child process, also at its hard time limit."""
     error = subprocesses.error_of(failure)
     is_stopped = request._already_cancelled or request._already_revoked
     if isinstance(error, SystemExit | KeyboardInterrupt) and not is_stopped:
         failure = request._worker_lost_info(error)  # This is the error that Celery stores.
         error = subprocesses.error_of(failure)
-    has_succeeded = isinstance(error, WorkerLostError) and has_stored_success(request)
+    is_killed = isinstance(error, WorkerLostError | TimeLimitExceeded)
+    has_succeeded = is_killed and has_stored_success(request)
+    request._retry_worker_lost = partial(
+        _retry_or_fail, request.message, request._retry_worker_lost
+    )
     try:
         if activity.finish(request, None if has_succeeded else failure):
             cancellations.revoke_running(request)
@@ -117,6 +121,14 @@ def report_error(request: Any, failure: Any) -> None:
             request.on_failure(failure)
     finally:
         settle(request)
+
+
+def _retry_or_fail(message: Any, retry: Callable[..., bool], *args: Any) -> bool:
+    """Send the retry of `retry_on_worker_lost`. If that fails, Celery stores the task's failure."""
+    is_sent = retry(*args)
+    if not is_sent and (ending := message.delivery.ending) is not None:
+        message.delivery.ending = ending._replace(outcome="failed")
+    return is_sent
 
 
 def report_timeout(request: Any, soft: bool, timeout: float) -> None:

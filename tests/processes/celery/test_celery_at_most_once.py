@@ -175,6 +175,18 @@ def test_task_fails_in_any_way__it_ends_as_failed_and_is_not_requeued(lab):
     assert (counts(lab), lab.runs()) == ({}, {"crash": 1, "overdue": 1})
 
 
+def test_retry_of_a_lost_child_is_refused__the_task_has_failed(lab):
+    lab.settings |= {"task_retry_on_worker_lost": True}
+    lab.settings["task_publish_retry_policy"] = {"max_retries": 0}
+    lab.queue().create(max_length=1)
+    open_gate(lab)
+    result = lab.task("gated", "crash", "crash").delay()
+    lab.worker()
+    with pytest.raises(WorkerLostError):
+        result.get(TIMEOUT_S)
+    lab.expect(result, state="failed", error_type="WorkerLostError")
+
+
 @pytest.mark.parametrize("acks_late", [True, False])
 def test_task_is_killed_after_storing_its_result__its_status_is_succeeded(lab, acks_late):
     lab.settings["task_acks_late"] = acks_late
