@@ -105,7 +105,7 @@ def _stores_result(situation: Situation) -> bool:
     if record is not None and record.result_ttl_ms:
         return True
     if item is None:
-        # A record has no kind, but only a result TTL makes it outlast the shortest retention.
+        # A record lacks the kind's TTL, and the tasks of a `Worker` usually have one.
         return record is not None and record.framework == "worker"
     kind = parse_kind((item.headers or {}).get(KIND_HEADER, ""))
     return kind is not None and kind.result_ttl_ms > 0

@@ -81,7 +81,7 @@ class RecordBudget:
         }
 
     def before_results(self, partition: int) -> None:
-        """Stop storing results as soon as the budget is full. A second's worth could be too much."""
+        """Stop storing results as soon as the budget is full, not at the next interval."""
         machine = self._partitions.machines.get(partition)
         if machine is None or machine.refuses_results or partition in self._is_refusing:
             return

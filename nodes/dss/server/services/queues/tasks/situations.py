@@ -167,7 +167,7 @@ class Situations:
                     wait.cancel()
 
     async def runs_again(self, entry: QueueEntry, cancelled: Situation) -> bool:
-        """Return True if a cancelled Celery task has a rerun, which its notifications would fail."""
+        """Return True if a cancelled Celery task has a rerun, which notifications would fail."""
         if cancelled.framework != "celery" or not cancelled.lookup_id:
             return False
         newest = await self.of_task(entry, cancelled.lookup_id)
