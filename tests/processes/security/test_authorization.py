@@ -59,6 +59,7 @@ SESSION = {"session": 32 * "0"}
 HOLD = SESSION | {"token": 1}
 HEARTBEAT = {"worker": "w", "framework": "worker", "slots": 1}
 DELIVERY = {"id": "0-1", "deliveries": 1}
+RESULTS = "cache.read on dss/results/, which no scope here has"
 TASK = {"id": "0-1", "by": "message"}
 RECEIPT = {"receipt": "0-1-1"}
 BATCH = ["own/first", NAME]
@@ -133,6 +134,8 @@ ROUTES = {
     "GET /v1/queues/{name}/tasks/history": ("queue.peek", None),
     **{f"POST /v1/queues/{{name}}/tasks/{op}": ("queue.manage", TASK)
        for op in ("cancel", "rerun")},
+    "POST /v1/queues/{name}/tasks/cancel-many": ("queue.manage", {"all": True}),
+    "GET /v1/queues/{name}/tasks/result?id=0-1": (RESULTS, None),
     "POST /v1/queues/{name}/promote": ("queue.manage", {"ids": ["0-1"]}),
     "POST /v1/queues/{name}/withdraw": ("queue.manage", {"id": "0-1"}),
     "POST /v1/queues/{name}/dead/redrive": ("queue.manage", {"all": True}),
@@ -201,6 +204,8 @@ STREAMS = {
         ("task.status", "queue.describe", QUEUE | TASK),
         ("task.history", "queue.peek", QUEUE),
         *((op, "queue.manage", QUEUE | TASK) for op in ("task.cancel", "task.rerun")),
+        ("task.cancel_many", "queue.manage", QUEUE | {"all": True}),
+        ("task.result", RESULTS, QUEUE | TASK),
         ("promote", "queue.manage", QUEUE | {"ids": ["0-1"]}),
         ("withdraw", "queue.manage", QUEUE | {"id": "0-1"}),
         *((op, "queue.manage", QUEUE | {"all": True}) for op in ("dead.redrive", "dead.drop")),
@@ -252,7 +257,7 @@ def expected(token, action, *, writes, is_foreign):
         return 403
     if scope is None or action == ANY:
         return "allowed"
-    if action == ADMIN or is_foreign:
+    if action in (ADMIN, RESULTS) or is_foreign:
         return 403
     return "allowed" if scope[0]["actions"][0] in ("*", *GRANTED_BY[action]) else 403
 

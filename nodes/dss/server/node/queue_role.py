@@ -6,7 +6,7 @@ from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.server.api.cluster import node_status
 from dss.server.api.queues import routes as queues_api
-from dss.server.config.nodes import NodeConfig
+from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.consensus.bootstrap import serve_bootstrap_status
 from dss.server.consensus.level_upgrader import LevelUpgrader
 from dss.server.consensus.wall_clock import WallClock
@@ -66,6 +66,9 @@ class QueueRole(RaftRole):
 
     def known_nodes(self) -> NodeConfig:
         return self._view.nodes()
+
+    def on_cache_peers(self, peers: tuple[NodeSpec, ...]) -> None:
+        self._view.set_cache_peers(peers)
 
     def status(self) -> node_status.ServiceStatus:
         return node_status.queue_status(self.queues)

@@ -110,6 +110,9 @@ READY = 'dss_operator_member_ready{job="operator",node="%s"}'
 MISMATCHED, REPLACED = (
     f"dss_raft_{each}_total" for each in ("mismatched_incarnations", "replaced_disk_responses")
 )
+RECORDS_USED, RECORDS_CAPACITY = (
+    f'dss_queue_records_{each}_bytes{{resource="disk"}}' for each in ("used", "capacity")
+)
 USED, CAPACITY = (f'dss_queue_{each}_bytes{{resource="disk"}}' for each in ("used", "capacity"))
 DAMAGED, REPAIRED = (f"dss_raft_payload_{each}_total" for each in ("damaged", "repaired"))
 EXPIRY = 'dss_tls_expiry_timestamp_seconds{certificate="node",node="lock-1"}'
@@ -284,6 +287,10 @@ CASES = {
     "DssQueueNodeFilling": [
         Case("60%", {USED: "60x60", CAPACITY: "100x60"}, since(1)),
         Case("59%", {USED: "59x60", CAPACITY: "100x60"}),
+    ],
+    "DssTaskResultsFilling": [
+        Case("70%", {RECORDS_USED: "70x60", RECORDS_CAPACITY: "100x60"}, since(1)),
+        Case("69%", {RECORDS_USED: "69x60", RECORDS_CAPACITY: "100x60"}),
     ],
     "DssPayloadsUnrepaired": [
         Case("not repaired", {DAMAGED: "1x60", REPAIRED: "0x60"}, since(15)),

@@ -16,7 +16,7 @@ import msgspec
 from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem, DssError, Unavailable
 from dss.base.tasks import TaskSet, supervised
-from dss.server.config.nodes import NodeConfig
+from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.core.metadata.commands import (
     Address,
     ChangeQueue,
@@ -125,6 +125,12 @@ class MetadataView:
     @property
     def _lock_nodes(self) -> list[str]:
         return [node.id for node in self._nodes.raft_peers]
+
+    def set_cache_peers(self, peers: tuple[NodeSpec, ...]) -> None:
+        """Connect to a reloaded list of cache nodes."""
+        self._config = msgspec.structs.replace(self._config, cache_peers=peers)
+        self._nodes = with_discovered(self._config, self.state.members)
+        self._transport.learn(self._nodes.peers)
 
     def nodes(self) -> NodeConfig:
         """Return this node's configuration, with nodes from the metadata added to its peer lists.

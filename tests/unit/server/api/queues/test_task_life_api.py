@@ -1,10 +1,7 @@
 """The status, cancellation and history of tasks over HTTP, with a scripted worker."""
 
 import asyncio
-import base64
-import json
 import time
-from urllib.parse import urlencode
 
 import pytest
 from msgspec.structs import replace
@@ -12,103 +9,22 @@ from msgspec.structs import replace
 from dss.client import connect
 from dss.client.queues.queue import requests_of
 from dss.server.api.common.auth import Guard
-from dss.server.core.queues.commands import SetClock
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.admin import peek
 from dss.server.services.queues.send import unique_tasks
-from dss.server.services.queues.tasks import lookups, situations, upkeep
+from dss.server.services.queues.tasks import attempts, lookups, upkeep
 from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.in_process.task_jobs import HISTORY, Jobs, delivery_of, with_jobs
 from helpers.inputs.token_specs import bearer_of, token_spec
 from helpers.waiting import until
 
-HISTORY = {"history_ms": 3_600_000}
 both = pytest.mark.parametrize("settings", [{}, HISTORY], ids=["plain", "history"])
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch):
     monkeypatch.setattr(upkeep, "INTERVAL_S", 0.02)
-    monkeypatch.setattr(situations, "REPORT_S", 0.3)
-    monkeypatch.setattr(lookups, "RECONNECT_S", 0)
-
-
-class Jobs:
-    """The queue `jobs`. Each kind of request goes to another node."""
-
-    def __init__(self, setting):
-        self.setting = setting
-
-    async def configure(self, queue="jobs", method="PATCH", **settings):
-        url = f"{self.setting.urls[0]}/v1/queues/{queue}"
-        async with self.setting.http.request(method, url, json=settings) as response:
-            assert response.ok, await response.text()
-            return await response.json()
-
-    async def post(self, path, node=1, **body):
-        status, response = await self.setting.post(f"jobs/{path}", body, node)
-        assert status < 300, response
-        return response
-
-    async def send(self, name="export", *args, **options):
-        return (await self.post("messages", body={"task": name, "args": args}, **options))["id"]
-
-    async def send_celery(self, task_id, retries=0, **options):
-        headers = {"task": "shop.export", "id": task_id, "retries": retries}
-        envelope = json.dumps(["application/json", "utf-8", headers]) + "\n[[], {}, {}]"
-        body = base64.b64encode(envelope.encode()).decode()
-        return (await self.post("messages", body_base64=body, **options))["id"]
-
-    async def receive(self, **options):
-        [message] = (await self.post("receive", **options))["messages"]
-        return message
-
-    async def finish(self, op="ack", **fields):
-        await self.post(op, receipt=(await self.receive())["receipt"], **fields)
-
-    async def beat(self, **fields):
-        beat = {"worker": "w", "framework": "celery", "slots": 1} | fields
-        return (await self.post("heartbeat", 3, **beat))["interrupt"]
-
-    async def status(self, task_id, node=2, **more):
-        query = urlencode({"id": task_id, **more})
-        status, response = await self.setting.get(f"jobs/tasks/status?{query}", node)
-        assert status == 200, response
-        return response
-
-    async def state(self, task_id):
-        return (await self.status(task_id))["state"]
-
-    async def cancel(self, task_id, **options):
-        return await self.post("tasks/cancel", 2, id=task_id, **options)
-
-    async def history(self, **query):
-        items, cursor = [], {}
-        while True:
-            status, page = await self.setting.get(f"jobs/tasks/history?{urlencode(query | cursor)}")
-            assert status == 200, page
-            items += page["items"]
-            if page["next"] is None:
-                return items
-            cursor = {"cursor": page["next"]}
-
-    async def ids(self, **query):
-        return [item["id"] for item in await self.history(**query)]
-
-
-def with_jobs(scenario, settings=None, guard=None, **world):
-    async def prepared(setting):
-        setting.http.headers.update(bearer_of("all"))
-        for number in setting.world.queue_groups():
-            setting.world.apply(number, [SetClock(round(1_000 * time.time()))])
-        jobs = Jobs(setting)
-        await jobs.configure(**(settings or {}))
-        await scenario(jobs)
-
-    run_with_queue_servers(prepared, guard, **world)
-
-
-def delivery_of(message):
-    return {"id": message["id"], "deliveries": message["deliveries"]}
+    monkeypatch.setattr(attempts, "REPORT_S", 0.3)
 
 
 @both
@@ -240,8 +156,7 @@ def test_cancel__waiting_task_ends_at_once_with_its_notifications(settings):
         sent = await jobs.send()
         status = await jobs.cancel(sent)
         assert status["state"] == "cancelled"
-        [write] = status["notifications"]["writes"]
-        assert write["key"] == f"dss/results/jobs/{sent}"
+        assert jobs.cache_writes == [f"dss/results/jobs/{sent}"]
         assert not (await jobs.post("receive"))["messages"]
         assert await jobs.state(sent) == "cancelled"
         url = f"{jobs.setting.urls[0]}/v1/queues:finished"
@@ -307,42 +222,21 @@ def test_cancel_without_leased__leaves_a_received_task_alone():
 
 
 @both
-def test_early_ack__the_task_is_found_and_cancelled_before_its_first_heartbeat(settings):
+def test_early_ack__the_task_is_found_and_cancelled_through_its_heartbeats(settings):
     async def scenario(jobs):
         await jobs.beat()
         await jobs.send_celery("order-42")
         message = await jobs.receive(provisional=True)
         await jobs.post("ack", receipt=message["receipt"], outcome="started")
         assert await jobs.state(message["id"]) == "running"
-        cancelling = asyncio.create_task(jobs.cancel("order-42"))
-        await asyncio.sleep(0.05)
         running = [delivery_of(message) | {"running_ms": 1, "task_id": "order-42"}]
+        await jobs.beat(running=running)
+        cancelling = asyncio.create_task(jobs.cancel("order-42"))
         await until(lambda: jobs.beat(running=running))
         attempt = {"name": "shop.export", "task_id": "order-42", "outcome": "cancelled"}
         await jobs.beat(recent=[attempt | {"duration_ms": 5, "ago_ms": 0, "reason": ""}])
         assert (await cancelling)["state"] == "cancelled" == await jobs.state("order-42")
         assert await jobs.ids(state="acknowledged") == ([message["id"]] if settings else [])
-
-    with_jobs(scenario, settings)
-
-
-@both
-@pytest.mark.parametrize("by_task_id", [False, True])
-def test_early_ack_and_a_lost_node__the_task_runs_on_while_its_worker_reconnects(
-    monkeypatch, settings, by_task_id
-):
-    async def scenario(jobs):
-        await jobs.send_celery("order-42")
-        message = await jobs.receive(provisional=True)
-        await jobs.post("ack", receipt=message["receipt"], outcome="started")
-        service, later_ms = jobs.setting.services[1], 1_000 * (time.time() + 60)
-        monkeypatch.setattr(service.situations, "unix_ms", lambda: later_ms)
-        monkeypatch.setattr(lookups, "RECONNECT_S", 30)
-        service._lookups._on_link("queue-1", False, "killed")
-        state = asyncio.create_task(jobs.state("order-42" if by_task_id else message["id"]))
-        await asyncio.sleep(2 * situations.REPORT_S)
-        await jobs.beat(running=[delivery_of(message) | {"running_ms": 1, "task_id": "order-42"}])
-        assert await state == "running"
 
     with_jobs(scenario, settings)
 
@@ -353,7 +247,7 @@ def test_early_ack__without_a_report_claims_no_outcome(monkeypatch):
         await jobs.finish(outcome="started")
         assert await jobs.state("order-42") == "running"
         later_ms = 1_000 * (time.time() + 60)
-        monkeypatch.setattr(jobs.setting.services[1].situations, "unix_ms", lambda: later_ms)
+        monkeypatch.setattr(jobs.setting.services[1].attempts, "_unix_ms", lambda: later_ms)
         assert await jobs.state("order-42") == "acknowledged"
 
     with_jobs(scenario, HISTORY)
@@ -370,36 +264,14 @@ def test_cancel__follows_a_retry_that_is_sent_as_a_new_message(settings):
         await jobs.post("ack", receipt=message["receipt"], outcome="retried")
         status = await cancelling
         assert (status["state"], status["id"]) == ("cancelled", retry)
-        assert status["notifications"]["writes"][0]["key"] == "jobs/task/order-42"
+        assert jobs.cache_writes == ["jobs/task/order-42"]
 
     with_jobs(scenario, settings)
 
 
-@both
-@pytest.mark.parametrize("outcome", ["retried", "cancelled"])
-def test_retry_during_a_cancellation__is_never_delivered_and_the_id_can_be_reused(
-    settings, outcome
-):
-    async def scenario(jobs):
-        await jobs.send_celery("order-42")
-        message = await jobs.receive()
-        cancelling = asyncio.create_task(jobs.cancel("order-42"))
-        await until(lambda: jobs.beat(running=[delivery_of(message) | {"running_ms": 1}]))
-        retry = await jobs.send_celery("order-42", retries=1)
-        other = await jobs.send_celery("order-43")
-        assert (await jobs.receive(max=10, wait_ms=5_000))["id"] == other
-        await jobs.post("ack", receipt=message["receipt"], outcome=outcome)
-        status = await cancelling
-        assert (status["state"], status["id"]) == ("cancelled", retry)
-        reused = await jobs.send_celery("order-42")
-        assert (await jobs.receive(wait_ms=5_000))["id"] == reused
-
-    with_jobs(scenario, settings | {"partitions": 1})
-
-
 @pytest.mark.parametrize("outcome", ["retried", "started"])
 def test_id_of_a_retried_message__stands_for_the_newest_message_of_its_task(monkeypatch, outcome):
-    monkeypatch.setattr(situations, "REPORT_S", 0)
+    monkeypatch.setattr(attempts, "REPORT_S", 0)
 
     async def scenario(jobs):
         first = await jobs.send_celery("order-42")
@@ -412,7 +284,7 @@ def test_id_of_a_retried_message__stands_for_the_newest_message_of_its_task(monk
         assert await rerun_refusal(first) == "not_ended"
         status = await jobs.cancel(first)
         assert (status["state"], status["id"]) == ("cancelled", retry)
-        assert status["notifications"]["writes"][0]["key"] == "jobs/task/order-42"
+        assert jobs.cache_writes == ["jobs/task/order-42"]
         assert await rerun_refusal(first) is None
         assert await rerun_refusal(first) == await rerun_refusal(retry) == "not_ended"
 
@@ -541,9 +413,10 @@ def test_cancel_of_a_cancelled_message__does_not_store_a_failure_for_its_rerun()
     async def scenario(jobs):
         sent = await jobs.send_celery("order-42")
         for _ in range(2):  # The first response may be lost.
-            assert "notifications" in await jobs.cancel(sent)
+            await jobs.cancel(sent)
         await jobs.post("tasks/rerun", id=sent)
-        assert "notifications" not in await jobs.cancel(sent)
+        await jobs.cancel(sent)
+        assert jobs.cache_writes == 2 * ["jobs/task/order-42"]
         assert await jobs.state("order-42") == "waiting"
 
     with_jobs(scenario, HISTORY | {"partitions": 1})

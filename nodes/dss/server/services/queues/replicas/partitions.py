@@ -306,7 +306,11 @@ class Partitions:
         """
         if self.has_task_records:
             return
-        levels = [self.members(partition).feature_level for partition in self.machines]
+        # After a restart, a replica knows its level from its log before it may apply that log.
+        levels = [
+            max(machine.level, self.members(partition).feature_level)
+            for partition, machine in self.machines.items()
+        ]
         if not levels and self.has_table and self._opened:
             # Without a replica, this node can tell only what its peers support.
             peers = filter(None, map(self._transport.peer, self._view.queue_nodes))

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from dss.base.errors import Conflict
 from dss.base.heartbeats import DeliveryId
-from dss.base.task_formats import Notifications
+from dss.base.task_formats import RERUN_HEADER, Notifications
+from dss.base.task_ids import task_key
 from dss.base.task_states import UNFINISHED, TaskState
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import Cancel, Cancelled, CancelTasks, Withdrawn
@@ -113,12 +114,17 @@ class Cancellations:
     async def _submit(self, entry: QueueEntry, situation: Situation, leased: bool) -> None:
         """End or mark the task's messages, and notify the workers that have them."""
         stored, item = situation.stored, situation.item
-        if stored.task_key is not None and leased:
+        key = stored.task_key
+        may_retry = situation.framework in RETRY_BY_SENDING and bool(situation.task_id)
+        if key is None and may_retry and self._partitions.has_task_records:
+            key = task_key(situation.task_id)  # A newer worker sends the retry with a task id.
+        if key is not None and leased:
             partitions = {*self._partitions.layout(entry), stored.partition}
             await asyncio.gather(
-                *(self.submit(entry.name, each, keys=[stored.task_key]) for each in partitions)
+                *(self.submit(entry.name, each, keys=[key]) for each in partitions)
             )
-        elif item is not None and item.state not in ("ended", "dead"):
+        is_done = stored.task_key is not None and leased
+        if not is_done and item is not None and item.state not in ("ended", "dead"):
             command = Cancel(entry.name, item.sequence, leased)
             result = await self._partitions.execute(item.partition, command, Withdrawn)
             if result.leased and not leased:
@@ -166,12 +172,21 @@ class Cancellations:
                 after.stored = replace(after.stored, kept=before.item)
         if after.framework == "" and before.framework in RETRY_BY_SENDING:
             after.stored = replace(after.stored, framework=before.framework)
+        if after.state == TaskState.CANCELLED and stored.task_key is None:
+            # Without a tombstone, a worker can send a retry just before it is interrupted.
+            newest = await self._newest(entry, after) if _has_run(before) else after
+            headers = (newest.item.headers if newest.item else None) or {}
+            is_retry = newest.state in UNFINISHED and RERUN_HEADER not in headers
+            return newest if is_retry else after
         return await self._follow_retry(entry, after)
 
     async def _follow_retry(self, entry: QueueEntry, situation: Situation) -> Situation:
         """Return the situation of a later message if a task's worker has sent the task again."""
         may_have_retry = situation.state in _MAY_HAVE_RETRY or situation.outcome == STARTED
-        if not may_have_retry or not situation.lookup_id:
+        return await self._newest(entry, situation) if may_have_retry else situation
+
+    async def _newest(self, entry: QueueEntry, situation: Situation) -> Situation:
+        if not situation.lookup_id:
             return situation
         newest = await self._situations.of_task(entry, situation.lookup_id)
         if not newest.stored.is_known or newest.id == situation.id:
@@ -186,3 +201,9 @@ class Cancellations:
         self._finished.record_cancelled(
             queue, task.name if task else "", (task.id if task else None) or item.id
         )
+
+
+def _has_run(situation: Situation) -> bool:
+    """Return True if a task that retries by sending itself again may have done so."""
+    was_delivered = situation.item is None or situation.item.deliveries > 0
+    return was_delivered and situation.framework in (*RETRY_BY_SENDING, "")

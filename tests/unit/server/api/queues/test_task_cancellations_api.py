@@ -1,0 +1,205 @@
+"""The nodes complete cancellations and reruns of tasks that have an id."""
+
+import asyncio
+
+import pytest
+
+from dss.base.task_formats import NOTICE_HEADER, WORKFLOW_HEADER
+from dss.base.task_ids import RETRY_HEADER
+from dss.server.api.common.auth import Guard
+from dss.server.services.queues.tasks import bulk_cancellations
+from helpers.in_process.task_jobs import HISTORY, with_jobs
+from helpers.inputs.token_specs import bearer_of, token_spec
+from helpers.waiting import until
+
+IN_CHORD = {WORKFLOW_HEADER: "1"}
+partitions = pytest.mark.parametrize("partitions", [1, 4])
+
+
+async def notices(jobs):
+    """Receive all messages, which must be notices, and return the ids of their tasks."""
+    messages = (await jobs.post("receive", max=10, wait_ms=5_000))["messages"]
+    return [message["headers"][NOTICE_HEADER] for message in messages]
+
+
+def test_start_of_a_cancelled_task__ends_it_instead():
+    async def scenario(jobs):
+        sent = await jobs.send_task()
+        receipt = (await jobs.receive(provisional=True))["receipt"]
+        assert (await jobs.cancel(sent, wait_ms=0))["cancelling"]
+        start = {"receipt": receipt, "before_start": True}
+        assert (await jobs.setting.post("jobs/extend", start))[1]["code"] == "cancelled"
+        status = await jobs.status(sent)
+        assert (status["state"], status["attempts"], jobs.cache_writes) == ("cancelled", 0, [])
+
+    with_jobs(scenario)
+
+
+def test_lost_lease_of_a_task_that_must_not_run_twice__fails_it():
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42")
+        receipt = (await jobs.receive(provisional=True))["receipt"]
+        await jobs.post("extend", receipt=receipt, at_most_once=True, visibility_ms=1)
+        status = await jobs.status("order-42", wait_ms=5_000)
+        assert (status["state"], status["error"]["type"]) == ("failed", "WorkerLostError")
+
+    with_jobs(scenario)
+
+
+@pytest.mark.parametrize(("state", "code"), [("waiting", "started"), ("running", "not_running")])
+def test_cancel_with_a_state__leaves_a_task_in_the_other_state_alone(state, code):
+    async def scenario(jobs):
+        sent = await jobs.send_task()
+        if state == "waiting":
+            await jobs.receive()
+        refusal = await jobs.setting.post("jobs/tasks/cancel", {"id": sent, "state": state})
+        assert refusal[1]["code"] == code
+        assert "cancelling" not in await jobs.status(sent)
+
+    with_jobs(scenario)
+
+
+@partitions
+def test_retry_after_a_cancellation__never_runs_and_its_chord_is_notified(partitions):
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42", headers=IN_CHORD, key="a")
+        receipt = (await jobs.receive(wait_ms=5_000))["receipt"]
+        assert (await jobs.cancel("order-42", wait_ms=0))["cancelling"]
+        retry = await jobs.send_indexed_celery("order-42", 1, IN_CHORD, key="b")
+        await jobs.post("ack", receipt=receipt, outcome="retried")
+        assert await notices(jobs) == ["order-42"]
+        await until(lambda: jobs.cache_writes == ["jobs/task/order-42"])
+        status = await jobs.status("order-42")
+        assert (status["state"], status["id"]) == ("cancelled", retry)
+        await jobs.send_indexed_celery("order-42")  # The id can be used again.
+        assert await jobs.state("order-42") == "waiting"
+
+    with_jobs(scenario, {"partitions": partitions})
+
+
+def test_marked_task_whose_worker_dies__has_its_chord_notified():
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42", headers=IN_CHORD)
+        receipt = (await jobs.receive())["receipt"]
+        await jobs.cancel("order-42", wait_ms=0)
+        await jobs.post("extend", receipt=receipt, visibility_ms=1)
+        assert await notices(jobs) == ["order-42"]
+        await until(lambda: jobs.cache_writes == ["jobs/task/order-42"])
+
+    with_jobs(scenario)
+
+
+def test_cancel_without_the_right_to_notify__says_so_and_a_repetition_completes_it_once():
+    manager = token_spec("manager", "jobs", actions=["queue.manage"])
+
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42", headers=IN_CHORD)
+        jobs.setting.http.headers.update(bearer_of("manager"))
+        status = await jobs.cancel("order-42")
+        assert (status["state"], status["ends_workflow"]) == ("cancelled", True)
+        assert "queue.send" in status["not_notified"]
+        jobs.setting.http.headers.update(bearer_of("all"))
+        assert not (await jobs.post("receive"))["messages"]
+        for _ in range(2):
+            assert "not_notified" not in await jobs.cancel("order-42")
+        assert await notices(jobs) == ["order-42"]
+
+    with_jobs(scenario, guard=Guard([token_spec("all"), manager]))
+
+
+@partitions
+def test_rerun__keeps_the_id_which_then_has_one_state_and_can_be_cancelled_again(partitions):
+    async def scenario(jobs):
+        sent = await jobs.send_task()
+        await jobs.cancel(sent)
+        reruns = [await jobs.post("tasks/rerun", id=sent, dedup_id="x") for _ in range(2)]
+        status = await jobs.status(sent)
+        assert reruns == 2 * [{"id": status["id"], "task_id": sent}]
+        assert status["state"] == "waiting"
+        assert (await jobs.cancel(sent))["state"] == "cancelled"
+        assert not (await jobs.post("receive"))["messages"]
+        assert len(await jobs.ids(id=sent)) == 2
+
+    with_jobs(scenario, HISTORY | {"partitions": partitions})
+
+
+@partitions
+def test_rerun_of_a_cancelled_retry__may_retry_in_any_partition(partitions):
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42", retries=1)
+        await jobs.cancel("order-42")
+        await jobs.post("tasks/rerun", id="order-42")
+        assert RETRY_HEADER not in (await jobs.receive(wait_ms=5_000))["headers"]
+        for key in "abcdef":
+            assert (
+                await jobs.state(await jobs.send_indexed_celery("order-42", 1, key=key))
+                == "waiting"
+            )
+
+    with_jobs(scenario, HISTORY | {"partitions": partitions})
+
+
+@pytest.mark.parametrize(
+    ("conditions", "selected"),
+    [
+        ({"all": True}, {"running", "prefetched", "ready", "delayed", "other"}),
+        ({"name": "export"}, {"running", "prefetched", "ready", "delayed"}),
+        ({"name": "export", "state": "waiting"}, {"prefetched", "ready", "delayed"}),
+        ({"state": "running"}, {"running"}),
+        ({"state": "delayed"}, {"delayed"}),
+        ({"key": "acme"}, {"ready", "other"}),
+        ({"search": "mail"}, {"other"}),
+    ],
+)
+def test_cancel_many__cancels_exactly_the_matches_and_counts_them(conditions, selected):
+    async def scenario(jobs):
+        tasks = {"running": await jobs.send_task()}
+        await jobs.receive()
+        tasks["prefetched"] = await jobs.send_task()
+        await jobs.receive(provisional=True)
+        tasks["ready"] = await jobs.send_task(key="acme")
+        tasks["delayed"] = await jobs.send("export", delay_ms=60_000)
+        tasks["other"] = await jobs.send_task("mail", key="acme")
+        counts = await jobs.post("tasks/cancel-many", wait_ms=0, **conditions)
+        statuses = {name: await jobs.status(sent) for name, sent in tasks.items()}
+        ended = {name for name, status in statuses.items() if status["state"] == "cancelled"}
+        marked = {name for name, status in statuses.items() if "cancelling" in status}
+        assert ended | marked == selected
+        assert (counts["cancelled"], counts["cancelling"]) == (len(ended), len(marked))
+
+    with_jobs(scenario)
+
+
+@pytest.mark.parametrize("request_body", [{}, {"search": " "}, {"name": "export", "all": True}])
+def test_cancel_many_without_a_clear_selection__is_refused(request_body):
+    async def scenario(jobs):
+        sent = await jobs.send_task()
+        assert (await jobs.setting.post("jobs/tasks/cancel-many", request_body))[0] == 422
+        assert await jobs.state(sent) == "waiting"
+
+    with_jobs(scenario)
+
+
+@partitions
+def test_cancel_many__is_not_outrun_by_a_consumer_and_waits_for_the_leased_tasks(
+    monkeypatch, partitions
+):
+    monkeypatch.setattr(bulk_cancellations, "BATCH_ITEMS_MAX", 5)
+
+    async def scenario(jobs):
+        for number in range(30):
+            await jobs.send_indexed_celery(f"order-{number}", key=str(number))
+        held = [await jobs.receive(wait_ms=5_000) for _ in range(2)]
+        cancelling = asyncio.create_task(jobs.post("tasks/cancel-many", name="shop.export"))
+        await until(lambda: jobs.cache_writes)
+        while not jobs.waiters:
+            assert not (await jobs.post("receive", max=10))["messages"]
+        for message, outcome in zip(held, ("cancelled", "succeeded"), strict=True):
+            await jobs.post("ack", receipt=message["receipt"], outcome=outcome)
+        counts = await cancelling
+        assert (counts["cancelled"], counts["cancelling"], counts["finished"]) == (29, 0, 1)
+        assert len(set(jobs.cache_writes)) == 28
+        later = await jobs.send()
+        assert (await jobs.receive(wait_ms=5_000))["id"] == later
+
+    with_jobs(scenario, {"partitions": partitions})
