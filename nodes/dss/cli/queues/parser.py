@@ -28,6 +28,7 @@ from dss.cli.common.options import (
 )
 from dss.cli.queues.rates import rate_or_empty
 from dss.cli.queues.times import retention_or_empty
+from dss.cli.queues.task_parser import add_search
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -301,11 +302,7 @@ def _add_admin_arguments(parsers: Parsers) -> None:
     peek.add_argument("--state", choices=("ready", "leased", "delayed", "behind"),
                       help="show only the messages that consumers hold (leased), or that wait for "
                       "a consumer, a delay or their key")  # fmt: skip
-    peek.add_argument(
-        "--search", metavar="TEXT",
-        help="show only the tasks whose name, id, key or arguments contain this text, and the "
-        "other messages whose body does; case is ignored",
-    )  # fmt: skip
+    add_search(peek)
     peek.add_argument("--cursor", help="continue a search that has stopped before the end")
     peek.add_argument(
         "--details", action="store_true",

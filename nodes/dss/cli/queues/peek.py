@@ -27,11 +27,11 @@ def peek(args: argparse.Namespace) -> int:
     if is_dead and args.state:
         raise CliError("--state does not apply to dead letters", EXIT_USAGE)
     filters = match if is_dead else {"newest": "true" if args.newest else None, "state": args.state}
-    filters = {**filters, "key": args.key}
+    filters = {**filters, "key": args.key, **search_query(args)}
     path = "/dead" if is_dead else "/messages"
-    found = read_page(args, path, args.max, args.cursor, search=args.search or None, **filters)
+    found = read_page(args, path, args.max, args.cursor, **filters)
     items, output = found["items"], Output(args.json)
-    is_stopped = len(items) < args.max and bool(args.search and found.get("next"))
+    is_stopped = bool(args.search and found.get("next"))
     if args.details and items:
         output.show(found, *[line for one in items for line in _details(one)][:-1])
     else:
@@ -41,10 +41,26 @@ def peek(args: argparse.Namespace) -> int:
         cells = [[row.get(name) for name in header] for row in rows]
         empty = _empty(args, is_dead, is_stopped)
         output.table(found, header, cells, f'queue "{args.queue}" {empty}')
-    if is_stopped:
-        advice = f"the search stopped before the end. To continue, add: --cursor {found['next']}"
-        print(escape_controls(advice), file=sys.stderr)
+    if args.search:
+        explain_search(args, found)
     return 0
+
+
+def search_query(args: argparse.Namespace) -> dict[str, str]:
+    """Return the query parameters for --search and --substring."""
+    if args.substring and not args.search:
+        raise CliError("--substring needs --search TEXT", EXIT_USAGE, "invalid")
+    # A node of 0.4.0 refuses `substring`. Without it, that node would return other matches.
+    return {"search": args.search, "substring": str(args.substring).lower()} if args.search else {}
+
+
+def explain_search(args: argparse.Namespace, page: dict[str, Any]) -> None:
+    """Say that a search has not reached the end, or how to widen one that has found nothing."""
+    if page.get("next"):
+        advice = f"the search stopped before the end. To continue, add: --cursor {page['next']}"
+        print(escape_controls(advice), file=sys.stderr)
+    elif args.search and not (page["items"] or args.substring or args.json):
+        print("only whole words match. To find a part of one, add: --substring", file=sys.stderr)
 
 
 def read_page(

@@ -10,7 +10,7 @@ from dss.cli.common.http import CliError, query
 from dss.cli.common.output import Output, duration, escape_controls, truncate
 from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient, summary_of
-from dss.cli.queues.peek import SEARCH_REQUESTS_MAX
+from dss.cli.queues.peek import SEARCH_REQUESTS_MAX, explain_search, search_query
 from dss.cli.queues.task_status import Status, error_of, state_of, time_of
 
 _TEXT_CHARS: Final = 60
@@ -24,8 +24,8 @@ def history(args: argparse.Namespace) -> int:
     if args.since is not None and args.until is not None and args.since > args.until:
         raise CliError("--since is later than --until: swap them", EXIT_USAGE, "invalid")
     client = QueueClient(args)
-    filters = {name: getattr(args, name) for name in ("id", "name", "search", "key", "state")}
-    filters |= {"since_ms": args.since, "until_ms": args.until}
+    filters = {name: getattr(args, name) for name in ("id", "name", "key", "state")}
+    filters |= {"since_ms": args.since, "until_ms": args.until, **search_query(args)}
     items: list[Status] = []
     cursor = args.cursor
     for _ in range(SEARCH_REQUESTS_MAX):
@@ -42,9 +42,7 @@ def history(args: argparse.Namespace) -> int:
     empty = "no match so far" if cursor else f"no ended tasks{' that match' * has_filter}"
     found = {"items": items, "next": cursor}
     Output(args.json).table(found, header, cells, f'queue "{args.queue}" has {empty}')
-    if cursor is not None:
-        advice = f"there may be more. To continue, add: --cursor {cursor}"
-        print(escape_controls(advice), file=sys.stderr)
+    explain_search(args, found)
     _warn_without_history(args, client)
     return 0
 

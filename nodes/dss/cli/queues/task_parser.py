@@ -1,6 +1,7 @@
 """The argument parsers of the `dss task` commands."""
 
 import argparse
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -60,10 +61,7 @@ def add_task(commands: Commands) -> None:
 def _add_history_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("id", nargs="?", type=_text, metavar="ID", help=f"only {_ID_HELP}")
     parser.add_argument("--name", type=_text, help="only the tasks with exactly this name")
-    parser.add_argument(
-        "--search", type=_text, metavar="TEXT",
-        help="only the tasks whose name, id, key or arguments contain this text; case is ignored",
-    )  # fmt: skip
+    add_search(parser, _text)
     parser.add_argument("--key", help="only the messages with this key")
     parser.add_argument("--state", choices=_ENDED, help="only the tasks that have ended this way")
     for option, side in (("--since", "after"), ("--until", "before")):
@@ -78,6 +76,17 @@ def _add_history_arguments(parser: argparse.ArgumentParser) -> None:
         help="maximum number of tasks to show (default: 20)",
     )  # fmt: skip
     parser.add_argument("--cursor", help="continue where an earlier command has stopped")
+
+
+def add_search(parser: argparse.ArgumentParser, parse: Callable[[str], str] = str) -> None:
+    """Add --search and --substring."""
+    parser.add_argument(
+        "--search", type=parse, metavar="TEXT",
+        help="only what has all of these words in its name, arguments, body, key or error, or has "
+        "this id; case is ignored",
+    )  # fmt: skip
+    parser.add_argument("--substring", action="store_true",
+                        help="find TEXT also inside words and ids, but not in errors")  # fmt: skip
 
 
 def _text(text: str) -> str:

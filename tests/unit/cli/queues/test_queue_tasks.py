@@ -189,8 +189,8 @@ def test_long_search__stops_and_continues_until_it_has_found_each_match_once(
             if page["next"] is None:
                 break
             cursor = ["--cursor", page["next"]]
-            assert (" ".join(cursor) in err) == (len(page["items"]) < 3)
-            stops += bool(err)
+            assert " ".join(cursor) in err
+            stops += len(page["items"]) < 3
         assert (sorted(found), err) == (sorted(wanted), "")
         assert stops
 

@@ -1,0 +1,153 @@
+"""Which messages a search finds, in each framework's format."""
+
+import json
+import time
+import zlib
+
+import pytest
+from celery.utils.saferepr import saferepr
+from msgspec.structs import replace
+
+from dss.base.task_ids import ID_HEADER, KIND_HEADER
+from dss.server.core.queues.reports import FailureReport
+from dss.server.services.queues.admin.items import PeekedItem, with_task
+from dss.server.services.queues.admin.matching import has_substring, has_words, may_have_words
+from dss.server.services.queues.admin.words import words_of
+
+TASK_ID = "550e8400-e29b-4242-a716-446655440042"
+OTHER_ID = "0badf00d-4242-41d4-beef-000000000042"
+
+
+def stored(body, *, is_binary=False, **headers):
+    return PeekedItem(3, 42, "ready", 0, 0, 0, body, is_binary, headers)
+
+
+def worker(*args, **kwargs):
+    body = json.dumps({"task": "shop.send_invoice", "args": args, "kwargs": kwargs})
+    headers = {ID_HEADER: TASK_ID, KIND_HEADER: "worker 86400 shop.send_invoice"}
+    return stored(body.encode(), **headers)
+
+
+def celery(*args, **kwargs):
+    return celery_with({"argsrepr": saferepr(args, 1_024)}, args, kwargs)
+
+
+def compressed_celery(*args, **kwargs):
+    headers = {"argsrepr": saferepr(args, 1_024), "compression": "application/x-gzip"}
+    return celery_with(headers, args, kwargs, zlib.compress)
+
+
+def celery_with(headers, args, kwargs, encode=bytes):
+    headers |= {"task": "shop.send_invoice", "id": TASK_ID, "kwargsrepr": saferepr(kwargs, 1_024)}
+    head = json.dumps(["application/json", "utf-8", headers]).encode()
+    body = json.dumps([args, kwargs, {"callbacks": None}]).encode()
+    return stored(head + b"\n" + encode(body), is_binary=True)
+
+
+def dramatiq(*args, **kwargs):
+    call = {"actor_name": "shop.send_invoice", "args": args, "kwargs": kwargs}
+    call |= {"message_id": TASK_ID, "options": {"max_age": 86400}}
+    body = json.dumps(call, separators=(",", ":"), ensure_ascii=False)
+    return stored(body.encode(), is_binary=True, actor="shop.send_invoice")
+
+
+def plain(value):
+    return stored(json.dumps(value).encode())
+
+
+TASKS = [worker, celery, compressed_celery, dramatiq]
+
+
+def finds(search, item):
+    words = words_of(search)
+    is_found = has_words(with_task(item), words)
+    assert may_have_words(item, words) or not is_found, "the quick check has dropped a match"
+    return is_found
+
+
+@pytest.mark.parametrize("message", [*TASKS, plain])
+@pytest.mark.parametrize(
+    ("search", "found", "others"),
+    [
+        ("42", [42, "42", [1, 42], "No. 42.", "order-42", "/orders/42/", "user_42", "订单42"], []),
+        ("42", ["a\n42", "a\t42", "a\x0142", "$42", "app.py:42", "café-42"], []),
+        ("42", [], [142, 420, 4.42, 42.5, -42, "7-42", "a42", "é42", "12:42:07", "10.0.0.42"]),
+        ("4.2", [4.2, "v 4.2."], [42, 4.25, 14.2, -4.2, [4, 2], "4.2.1"]),
+        ("-42", [-42, "owes -42"], [42, -142, -42.5, "order-42"]),
+        ("order 42", [{"order": 42}, {"order_id": "42"}, "42 ORDER"], [{"order": 142}, 42]),
+        ('"order 42"', [{"order": 42}], [{"order": 7, "count": 42}, {"order": -42}, "order42"]),
+        ("“order 42”", [{"order": 42}], [{"order": 7, "count": 42}]),
+        ('{"order": 42}', [{"order": 42}], [{"order": 7, "count": 42}]),
+        ("order=42", [{"order": 42}], [{"order": 7, "count": 42}]),
+        ('"42', [42], [142]),
+        ("'ann' - 42", [["Ann", 42]], [["Anna", 42]]),
+        ("O'Brien", ["o'brien", "O’Brien", "\"O'Brien\""], ["Brien"]),
+        ("GRÖSSE", ["Größe", "Gro\u0308ße"], ["Größen", "Übergröße"]),
+        ("istanbul", ["İstanbul"], []),
+        ("ber", ["ber"], ["über"]),
+        ("東京", ["東京都に"], ["京都", "東の京"]),
+        ("किताब", ["एक किताब"], ["किताबें"]),
+        ("🎉", ["done🎉"], ["done"]),
+        ("+", ["a+b"], ["ab"]),
+        (r"M\u00fcller", ["Müller"], ["Muller"]),
+        (r"C:\new\42", ["C:\\new\\42"], ["C:\\new\\142"]),
+        (r"one\ntwo", ["one\ntwo"], ["one"]),
+        ("Ann@Example.com", ["ann@example.com", "to <ann@example.com>.", "ann@example.com."], []),
+        ("ann@example.com", [], ["joann@example.com", "jo.ann@example.com", "ann@example.com.au"]),
+        ("example.com", ["ann@example.com"], ["example.community"]),
+        ("2026-03-01", ["2026-03-01T12:42:07Z"], ["2026-03-11"]),
+        ("10.0.0.1", ["10.0.0.1:5432"], ["10.0.0.12", "110.0.0.1"]),
+        (OTHER_ID.upper(), [OTHER_ID, f"file-{OTHER_ID}.pdf"], [OTHER_ID[:-1]]),
+        ("beef", ["beef", [OTHER_ID, "beef"]], [OTHER_ID]),
+    ],
+)
+def test_search__finds_whole_values_and_words(message, search, found, others):
+    assert [value for value in found + others if finds(search, message(value))] == found
+
+
+@pytest.mark.parametrize("message", TASKS)
+def test_search__finds_names_keys_and_whole_ids__but_no_other_part_of_the_message(message):
+    item = replace(message("x", user=7), key="tenant-9")
+    found = ["invoice", "shop.send_invoice", "invoice user 7", "tenant-9", "3-42", TASK_ID]
+    found += [f' "{TASK_ID.upper()}", ', f"invoice {TASK_ID}"]
+    others = ["42", "3", "4242", "550e8400", TASK_ID[:-1], "voice", "invoice 8", '"invoice x"']
+    others += ["dss", "task", "worker", "args", "86400", "json", "callbacks", "id"]
+    assert [search for search in found + others if finds(search, item)] == found
+
+
+@pytest.mark.parametrize("message", TASKS)
+@pytest.mark.parametrize("padding", [100, 20_000])
+def test_search__reads_arguments_that_a_listing_shortens(message, padding):
+    filler = ["padding 142"] * padding
+    for item in (message(filler, "é", 42), message(first=filler, last=["é", 42])):
+        assert finds("é 42", item)
+        assert not finds("callbacks", item)
+    assert finds("42", message({"a": {"b": {"c": {"d": 42}}}}))
+    assert finds("42", plain([filler, 42]))
+
+
+def test_search__does_not_find_what_celery_was_told_to_hide():
+    item = celery_with({"argsrepr": "(<hidden>,)"}, ["secret"], {"long": "x " * 2_000})
+    assert (finds("hidden", item), finds("secret", item)) == (True, False)
+
+
+@pytest.mark.parametrize("message", [*TASKS, plain])
+def test_search__finds_the_error__but_not_its_traceback(message):
+    error, report = "KeyError: order 42", FailureReport('File "shop.py", line 17')
+    for fields in ({"reason": error}, {"retried": ("nacked", error)}, {"released": error}):
+        item = replace(message("ann"), report=report, **fields)
+        assert finds("ann keyerror 42", item)
+        assert not finds("17", item)
+
+
+def test_substring__also_matches_inside_words_and_ids():
+    item = with_task(celery(142))
+    assert all(has_substring(item, text) for text in ("14", "voice", "e29b-42", "3-42"))
+    assert not has_substring(item, "3-4")
+
+
+def test_search_of_a_large_body_full_of_near_matches__takes_milliseconds():
+    item = plain([142] * 200_000)
+    started_s = time.thread_time()
+    assert not finds("42", item)
+    assert time.thread_time() - started_s < 0.25
