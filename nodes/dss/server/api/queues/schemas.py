@@ -8,7 +8,7 @@ the same on both transports.
 import base64
 import binascii
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 import msgspec
 
@@ -16,11 +16,13 @@ from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     DELAY_MS_MAX,
+    HEADER_CHARS_MAX,
     HEADERS_MAX,
     VISIBILITY_MS_DEFAULT,
     VISIBILITY_MS_MAX,
     WAIT_MS_MAX,
 )
+from dss.base.task_ids import ID_HEADER, KIND_HEADER, RETRY_HEADER
 from dss.server.api.common.requests import field_error
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
@@ -45,6 +47,8 @@ from dss.server.core.queues.records import DEAD_HEADERS
 from dss.server.core.queues.reports import FailureReport
 from dss.server.services.queues.types import Leased, Outcome
 
+_TASK_HEADERS: Final = frozenset({ID_HEADER, KIND_HEADER, RETRY_HEADER})
+
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 Receipt = Annotated[str, msgspec.Meta(max_length=64)]
 Receipts = Annotated[list[Receipt], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
@@ -56,7 +60,8 @@ class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     headers: StoredHeaders | None = None
     """Up to 32 headers with text values, or null for none. DSS adds four headers of its own when it
     moves a message to a dead-letter queue. A send may include those four beyond the limit, so that
-    a dead letter can be forwarded unchanged, but they are not stored.
+    a dead letter can be forwarded unchanged, but they are not stored. `dss-task-id`, `dss-task`
+    and `dss-retry` do not count either.
     """
     key: Key | None = None
     """The ordering key, or null for none. Messages with the same key go to the same partition. An
@@ -134,7 +139,28 @@ class _RefundingRequest(SettleRequest, forbid_unknown_fields=True):
     """True if the work never started, which refunds the delivery's tokens to the rate limits."""
 
 
-class AckRequest(_RefundingRequest, forbid_unknown_fields=True):
+class ResultFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, gc=False):
+    ttl_ms: TtlMs
+    """How long the result is kept, in ms."""
+    name: Annotated[str, msgspec.Meta(max_length=HEADER_CHARS_MAX)] = ""
+    """The task's name. It is needed only for a message without a task id."""
+
+
+class NewResult(ResultFields, forbid_unknown_fields=True, kw_only=True, gc=False):
+    """The result of a task, which is stored with its outcome."""
+
+    value: msgspec.Raw
+    """Any JSON value."""
+
+
+class _EndingRequest(_RefundingRequest, forbid_unknown_fields=True):
+    results: Annotated[list[NewResult | None], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = (
+        None
+    )
+    """A result or null for each receipt. Null if no task has a result."""
+
+
+class AckRequest(_EndingRequest, forbid_unknown_fields=True):
     """Identifies the received messages to end: either `receipts` or one `receipt`."""
 
     outcome: Literal["succeeded", "failed", "cancelled", "expired", "retried", "started"] | None = (
@@ -176,7 +202,7 @@ class NackRequest(SettleRequest, forbid_unknown_fields=True):
     """Where the attempt has failed. It is stored and listed with the reason."""
 
 
-class RejectRequest(_RefundingRequest, forbid_unknown_fields=True):
+class RejectRequest(_EndingRequest, forbid_unknown_fields=True):
     """Identifies the received messages to dead-letter: either `receipts` or one `receipt`."""
 
     reason: Reason = ""
@@ -199,6 +225,14 @@ class ExtendRequest(SettleRequest, forbid_unknown_fields=True):
     draining: bool = False
     """Like `started`, for a consumer that is shutting down. The expiry of
     this lease does not add to `interruptions`.
+    """
+    before_start: bool = False
+    """Like `started`, for a consumer that starts the work only after the response. A message that
+    has been cancelled then ends, and its result is 409 `cancelled`.
+    """
+    at_most_once: bool = False
+    """Like `started`. If this lease expires, the message becomes a dead letter, and is not
+    delivered again.
     """
 
 
@@ -504,13 +538,13 @@ def _without_dead_letter_headers(
 ) -> Message:
     """Remove the headers that DSS adds to dead letters, and check the number of remaining ones.
 
-    Producers may not set the dead-letter headers.
+    Producers may not set the dead-letter headers. The headers of a task do not count.
     """
     if not headers.keys().isdisjoint(DEAD_HEADERS):
         headers = {name: text for name, text in headers.items() if name not in DEAD_HEADERS}
         message = msgspec.structs.replace(message, headers=headers or None)
-    if len(headers) > HEADERS_MAX:
-        field, count = f"{field_prefix}headers", len(headers)
+    if len(headers) > HEADERS_MAX and (count := len(headers.keys() - _TASK_HEADERS)) > HEADERS_MAX:
+        field = f"{field_prefix}headers"
         raise Invalid(
             f"field {field!r}: a message has at most {HEADERS_MAX} headers, not {count}",
             field=field,
