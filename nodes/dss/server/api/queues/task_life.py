@@ -85,7 +85,10 @@ async def _add_attempts(
 
 
 async def _look_up(service: QueueService, entry: QueueEntry, args: TaskId) -> Situation:
+    """Find the task that a request is to change."""
     situation = await service.situations.of(entry, args.id, args.by, args.name)
+    if args.by is None and situation.id == args.id:
+        await service.situations.check_unambiguous(entry, situation)
     await _add_attempts(service, entry.name, situation, args)
     return situation
 

@@ -59,6 +59,18 @@ def test_cancel_with_a_state__leaves_a_task_in_the_other_state_alone(state, code
     with_jobs(scenario)
 
 
+def test_cancel_of_an_id_that_names_a_message_and_another_task__needs_its_kind():
+    async def scenario(jobs):
+        first = await jobs.send()
+        second = await jobs.send_indexed_celery(first)
+        refusal = await jobs.setting.post("jobs/tasks/cancel", {"id": first})
+        assert refusal[1]["code"] == "ambiguous_id"
+        assert (await jobs.cancel(first, by="task"))["id"] == second
+        assert await jobs.state(first) == "waiting"
+
+    with_jobs(scenario)
+
+
 @partitions
 def test_retry_after_a_cancellation__never_runs_and_its_chord_is_notified(partitions):
     async def scenario(jobs):

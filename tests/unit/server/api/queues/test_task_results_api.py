@@ -190,7 +190,7 @@ def test_results_on_the_leaders_stream__need_no_task_and_reach_their_own_callers
         requests = [
             ("task.result", {"queue": "jobs", "id": one, "wait_ms": WAIT_MS}) for one in sent
         ]
-        waiting = asyncio.create_task(caller.ask(*requests))
+        waiting = asyncio.create_task(caller.request_many(*requests))
         await until(lambda: jobs.waiters == 20)
         messages = (await jobs.post("receive", max=20))["messages"]
         acks = [
@@ -198,9 +198,9 @@ def test_results_on_the_leaders_stream__need_no_task_and_reach_their_own_callers
             | ({"results": [{"value_json": b"%d" % n, "ttl_ms": 9_000}]} if n % 3 else {})
             for n, message in enumerate(messages)
         ]
-        await worker.ask(*(("ack", ack) for ack in acks))
+        await worker.request_many(*(("ack", ack) for ack in acks))
         expected = [b"%d" % n if n % 3 else None for n in range(20)]
-        for responses in (await waiting, await caller.ask(*requests)):
+        for responses in (await waiting, await caller.request_many(*requests)):
             assert [body.get("result_json") for _, body in responses] == expected
             assert responses[0][1]["result_missing"] == "not_stored"
 
@@ -216,7 +216,7 @@ def test_large_results_of_many_acks__are_split_into_commands_that_fit():
         messages = (await jobs.post("receive", max=3))["messages"]
         fields = {"queue": "jobs", "results": [{"value_json": value, "ttl_ms": 9_000}]}
         before = entries()
-        responses = await stream.ask(
+        responses = await stream.request_many(
             *(("ack", fields | {"receipt": one["receipt"]}) for one in messages)
         )
         assert ([status for status, _ in responses], entries() - before) == (3 * [200], 3)
@@ -316,7 +316,7 @@ def test_level_7__refuses_task_ids_but_serves_other_messages_and_their_cancellat
         plain = {"queue": "jobs", "body_json": b"1"}
         task = plain | {"headers": task_headers(new_task_id())}
         check = {"queue": "jobs", "id": "none", "by": "message", "name": "-"}
-        refused, sent, checked = await stream.ask(
+        refused, sent, checked = await stream.request_many(
             ("send", task), ("send", plain), ("task.status", check)
         )
         assert (refused[1]["code"], sent[0], checked[1]["code"]) == (

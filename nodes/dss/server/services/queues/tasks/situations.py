@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from dss.base.errors import Unavailable
+from dss.base.errors import Conflict, Unavailable
 from dss.base.heartbeats import RunningAttempt
 from dss.base.task_ids import fitting_name, task_key
 from dss.base.task_states import UNFINISHED, TaskState
@@ -165,6 +165,15 @@ class Situations:
             finally:
                 for wait in waits:
                     wait.cancel()
+
+    async def check_unambiguous(self, entry: QueueEntry, situation: Situation) -> None:
+        """Raise Conflict if a message's id is also the id that a sender has given another task."""
+        other = await self._lookups.by_key(entry, task_key(situation.id))
+        if other.is_known and other.task_key != situation.stored.task_key:
+            raise Conflict(
+                "ambiguous_id",
+                f"{situation.id} is the id of a message, and also that of another task. Add `by`",
+            )
 
     async def runs_again(self, entry: QueueEntry, cancelled: Situation) -> bool:
         """Return True if a cancelled Celery task has a rerun, which notifications would fail."""
