@@ -33,8 +33,11 @@ class Backups(Partition):
                 return problem(429, "overloaded", text, retry_after_ms=1_000)
             mark = self.marks[command.backup] = Mark(self.pinned_totals, self._log_ms, 0, UNSEALED)
         mark.until_ms = self._log_ms + command.ttl_ms
-        if command.step == "seal":
-            mark.through = min(mark.through, self._sequence)
+        if command.step == "seal" and mark.through == UNSEALED:
+            for _, _, series in self.records.in_order():
+                while series.open:
+                    self._close_page(series)
+            mark.seal(self._sequence)
         return 200, Marked(mark.began_ms)
 
     def _expire_marks(self) -> None:

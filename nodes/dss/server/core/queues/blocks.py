@@ -1,6 +1,6 @@
 """Blocks: the rows of a few hundred messages, stored as one array per column.
 
-A row takes 21 to about 90 bytes, because a column is allocated only once some row of the block has
+A row takes 21 to about 120 bytes, because a column is allocated only once some row of the block has
 a value other than 0 in it. A snapshot compresses each block that has changed. The block keeps that
 packed form, so the next snapshot reuses it, and its arrays can be freed until it is needed again.
 """
@@ -26,8 +26,9 @@ else:
 (
     SEQUENCE, SENT, SIZE, METADATA_SIZE, DUE, RECEIPT, TRIES, PRIORITY, NOT_BEFORE, EXPIRES, KEY,
     FAILURE, UNCOUNTED, VISIBLE_AT, LEASE_KIND, LOST_LEASES, INTERRUPTIONS, STARTED_AT, OUTCOME,
-) = range(19)  # fmt: skip
-TYPECODES: Final = "qqIIqQIBqqQQqqBBBqB"
+    LATE_RECEIPT, TASK_HIGH, TASK_LOW, KIND,
+) = range(23)  # fmt: skip
+TYPECODES: Final = "qqIIqQIBqqQQqqBBBqBQQQI"
 """The `array` type of each column. The columns are the leading fields of `Record`."""
 
 READY_CODE: Final = 8
@@ -143,9 +144,11 @@ class Block:
 
     def transient_column(self, number: int) -> Column:
         """Return a column for reading. A block that is only compressed stays so."""
-        if self._columns is None and self._packed is not None:
-            return self._packed.unpack()[number]
-        return self.columns[number]
+        return self.transient_columns()[number]
+
+    def transient_columns(self) -> list[Column]:
+        """Do as `transient_column` for all columns."""
+        return self._packed.unpack() if self._columns is None and self._packed else self.columns
 
     def record(self, position: int) -> Record:
         values: list[Any] = [column[position] if column else 0 for column in self.columns]

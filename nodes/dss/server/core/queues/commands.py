@@ -46,6 +46,8 @@ from dss.server.core.queues.task_records import TaskRecord
 
 DEAD_LETTER_HEADERS_ADDED: Final = 4
 """How many headers are added to a message when it moves to a `dead_letter_queue`."""
+TASK_HEADERS_ADDED: Final = 3
+"""The headers of base/task_ids.py, which a node accepts from feature level 8."""
 RATE_BURST_MS_DEFAULT: Final = 100
 """A bucket holds the tokens of this long by default, so that none is lost during a log write."""
 HOLD_MS_MAX: Final = 60_000
@@ -56,9 +58,10 @@ Body = Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]
 Key = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
 HeaderText = Annotated[str, msgspec.Meta(max_length=HEADER_CHARS_MAX)]
 StoredHeaders = Annotated[
-    dict[HeaderText, HeaderText], msgspec.Meta(max_length=HEADERS_MAX + DEAD_LETTER_HEADERS_ADDED)
+    dict[HeaderText, HeaderText],
+    msgspec.Meta(max_length=HEADERS_MAX + TASK_HEADERS_ADDED + DEAD_LETTER_HEADERS_ADDED),
 ]
-"""The producer's headers, plus those added when the message moves to a dead-letter queue."""
+"""The producer's headers, those of a task, and those of a move to a dead-letter queue."""
 DelayMs = Annotated[int, msgspec.Meta(ge=0, le=VISIBILITY_MS_MAX)]
 LongDelayMs = Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX)]
 TtlMs = Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)]

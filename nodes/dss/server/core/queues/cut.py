@@ -8,10 +8,20 @@ from itertools import chain
 
 from dss.base.errors import Unavailable
 from dss.server.core.queues.backups import MARK_LOST
+from dss.server.core.queues.blocks import OUTCOME
+from dss.server.core.queues.endings import CANCELLED, Ending
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.marks import UNSEALED, Mark, Pinned, sequences_after
 from dss.server.core.queues.queue import Queue
-from dss.server.core.queues.records import DEAD, DELAYED, LEASED, Record
+from dss.server.core.queues.records import (
+    DEAD,
+    DELAYED,
+    EXPIRED,
+    LEASED,
+    PROVISIONAL,
+    WORKER_LOST_REASON,
+    Record,
+)
 
 
 def recreated(queue: str) -> Unavailable:
@@ -43,6 +53,7 @@ class ExportedPartition(QueueMachine):
         if mark is None or mark.began_ms != began_ms or mark.through == UNSEALED:
             raise Unavailable(f"no backup was created: partition {self.partition}: {MARK_LOST}")
         self._log_ms = log_ms
+        self._remove_newer_records(mark.through)
         for queue in list(self._queues.values()):
             if self._sequence > mark.through and queue.is_allocated:
                 self._remove_newer(queue, mark.through)
@@ -50,17 +61,45 @@ class ExportedPartition(QueueMachine):
             # cluster configures it again.
             if queue.incarnation > version and not queue.held:
                 self._delete_queue(queue)
-        for index in mark.pinned:
+        for number, index in enumerate(mark.pinned):
             name, incarnation = index.definition.queue, index.definition.incarnation
             # Any other queue was deleted before the backup had marked all partitions.
             if incarnation > version or incarnations.get(name) == incarnation:
                 self._revive(index, mark)
+                if number >= mark.before_seal:
+                    self._record_cancelled(index, mark)
+        self.records.close_pages(self._close_page)
         for index in self._pinned_indexes():
             index.clear()
         self.marks = {}
         indexes = (index for queue in self._queues.values() for index in queue.indexes)
-        needed = sequences_after(self.payloads.spilled, indexes)
+        needed = sequences_after(self.payloads.spilled, indexes) | self.records.kept.keys()
+        for _, _, series in self.records.in_order():
+            needed.update(series.pages_after(self.payloads.spilled))
         self.payloads.drop([number for number, _ in self.payloads.items() if number not in needed])
+
+    def _remove_newer_records(self, through: int) -> None:
+        """Remove the records from after the seal, whose tasks' successors the backup may lack."""
+        for _, _, series in self.records.in_order():
+            for sequence in series.drop_open():
+                self.records.release(sequence)
+            while series.groups and series.groups[-1].page(-1).sequence > through:
+                self._drop_page(series, [], newest=True)
+        self._remove_empty_series()
+
+    def _record_cancelled(self, index: Pinned, mark: Mark) -> None:
+        """Replace the removed records of cancelled leases, which `_revive` does not requeue."""
+        queue = self._queues.get(index.definition.queue)
+        if queue is None or queue.incarnation != index.definition.incarnation:
+            return
+        for row in list(index.matching(OUTCOME, bool, index.blocks)):
+            if row.sequence <= mark.through:
+                if row.lease_kind == PROVISIONAL and row.tries:
+                    row.discount_tries(1)
+                    index.update(row)
+                if (entry := queue.history.get(row.sequence)) and entry.outcome != CANCELLED:
+                    queue.history.set_column(row.sequence, OUTCOME, CANCELLED)
+                self._write_records(queue, index, index.row(row.sequence), Ending(CANCELLED))
 
     def _remove_newer(self, queue: Queue, through: int) -> None:
         """Remove all traces of the messages that were sent after the seal."""
@@ -76,6 +115,8 @@ class ExportedPartition(QueueMachine):
         queue.dedup_ids.clear()
         queue.dedup_ids.add(older_ids)
         queue.restores = {}
+        for key in [key for key, sequence in queue.tasks.aliases.items() if sequence > through]:
+            queue.tasks.remove_alias(key)
 
     def _revive(self, index: Pinned, mark: Mark) -> None:
         """Return pinned rows to their queue."""
@@ -95,10 +136,15 @@ class ExportedPartition(QueueMachine):
                 queue.history.remove(entry)
             if record.state == DEAD:
                 queue.dead.add(record)
+            elif record.must_not_rerun:
+                self._enqueue(queue, record)
+                requeued = queue.messages[record.sequence]
+                self._dead_letter(queue, requeued, EXPIRED, WORKER_LOST_REASON, may_move=False)
             else:
                 self._requeue_pinned(queue, record, mark)
 
     def _requeue_pinned(self, queue: Queue, record: Record, mark: Mark) -> None:
+        record.late_receipt = 0
         if record.state == LEASED:
             record.discount_tries(1)
         elif record.state == DELAYED and not record.visible_at_ms:

@@ -8,7 +8,7 @@ final failure, and the message keeps its sequence number. In the dead-letter que
 message, and a redrive returns it to its original queue.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import Final
 
@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL, RETRY_REASONS_LEVEL
 from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
-from dss.server.core.queues.blocks import DUE, FAILURE
-from dss.server.core.queues.commands import BulkResult, DropDead, Redrive
+from dss.server.core.queues.blocks import DUE, FAILURE, SEQUENCE
+from dss.server.core.queues.commands import BulkResult, DropDead, Redrive, TaskResult
 from dss.server.core.queues.endings import FAILED, MOVED, TTL_EXPIRED, Ending
 from dss.server.core.queues.flow import limited_target
-from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.records import (
@@ -40,6 +40,8 @@ from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.sizes import headers_size
 
 TTL_REASON: Final = "expired after a failed attempt"
+_FAILED: Final = Ending(FAILED)
+_MOVED: Final = Ending(MOVED)
 
 
 class DeadLetters(Partition):
@@ -52,29 +54,46 @@ class DeadLetters(Partition):
         cause: int,
         reason: str,
         report: FailureReport | None = None,
+        results: Sequence[TaskResult | None] = (),
+        *,
+        may_move: bool = True,
     ) -> None:
         """Dead-letter a message after its final failure.
 
         In an ordered queue, this unblocks the next message with the same key.
+
+        Args:
+            may_move: if False, the dead letter stays in its queue even with a `dead_letter_queue`.
         """
         queue.counters.dead_lettered += 1
         self.effort += ROW_EFFORT
-        self._dequeue(queue, queue.messages.row(record.sequence))
+        span = queue.messages.row(record.sequence)
+        if record.kind is not None or results:
+            queue.messages.update(record)  # The ended record copies the row's attempt count.
+            death = Failure(cause, reason, report=report)
+            self._write_records(queue, queue.messages, span, _FAILED, results, death)
+        target = self._queues.get(queue.settings.dead_letter_queue or "") if may_move else None
+        # A message is moved at most once, so dead-letter queues cannot form a loop.
+        if target is queue or record.failure.moved or not (target and _accepts_letters(target)):
+            target = None
+            self._renew_tombstones(queue, queue.messages, span)
+            if self.awaited:
+                self._wake(span)
+        else:
+            self._note_ends(queue, queue.messages, span, (record.sequence,), FAILED, self._log_ms)
+        self._dequeue(queue, span)
         record.outcome = 0  # It has failed before its cancellation took effect.
         now_ms, failure = self._log_ms, record.failure
         if self.level < QUEUES_LEVEL:
             now_ms, cause, reason = 0, 0, ""
         if self.level < RETRY_REASONS_LEVEL:
             report = None
-        target = self._queues.get(queue.settings.dead_letter_queue or "")
-        # A message is moved at most once, so dead-letter queues cannot form a loop.
-        if target and target is not queue and not failure.moved and _accepts_letters(target):
+        if target is not None:
             details = (queue.name, CAUSES[cause] or "", reason, str(record.tries))
             headers = tuple(zip(DEAD_HEADERS, details, strict=True))
             incarnation = _ordered_incarnation(queue)
             moved = Failure(moved=True, headers=headers, incarnation=incarnation, report=report)
             self._enqueue_letter(target, record, moved)
-            self._note_departure(queue, record, FAILED)
             self.recent_endings.forget(target.name, target.incarnation, record.sequence)
             return
         record.state, record.due_ms = DEAD, now_ms or UNKNOWN_MS
@@ -95,11 +114,10 @@ class DeadLetters(Partition):
             queue.counters.lapsed += 1
             self._end(queue, queue.messages.row(record.sequence), Ending(TTL_EXPIRED))
 
-    def _note_departure(self, queue: Queue, record: Record, outcome: int, to: str = "") -> None:
-        """Remember that a message has left `queue` for another one."""
-        self.recent_endings.add(
-            queue.name, queue.incarnation, (record.sequence,), outcome, self._log_ms, to
-        )
+    def _note_move(self, queue: Queue, index: MessageIndex, span: Span, to: Queue) -> None:
+        """Record that a row of `index` is redriven to `to`, and so has ended for `queue`."""
+        self._write_records(queue, index, span, _MOVED, moved_to=to.name)
+        self._note_ends(queue, index, span, span.values(SEQUENCE), MOVED, self._log_ms, to.name)
 
     def _enqueue_letter(self, queue: Queue, record: Record, failure: Failure) -> None:
         """Add a failed message to `queue` as an ordinary one, with its attempt count reset."""
@@ -128,11 +146,13 @@ class DeadLetters(Partition):
             return problem(409, "limited_target", limited_target(target.name))
         letters, result = self._select_letters(queue, command)
         for letter in letters:
+            self._before_redrive(queue, queue.dead, letter, target)
             queue.dead.remove(queue.dead.row(letter.sequence))
         slots_left = max(0, SWEEP_ITEMS_MAX - len(letters))
         moved = list(islice(self._redrivable_records(queue, command, target), slots_left + 1))
         more = result.more or len(moved) > slots_left
         for record in moved[:slots_left]:
+            self._before_redrive(queue, queue.messages, record, target)
             self._dequeue(queue, queue.messages.row(record.sequence))
             letters.append(record)
         # In sequence order, to keep each key's messages in FIFO order.
@@ -143,17 +163,28 @@ class DeadLetters(Partition):
             if to is queue:
                 failure = replace(failure, cause=0, reason="", report=None)
             else:
-                self._note_departure(queue, letter, MOVED, to.name)
                 self.recent_endings.forget(to.name, to.incarnation, letter.sequence)
-                if origin is not None and origin is not to:
-                    self._note_departure(origin, letter, MOVED, to.name)
                 was_moved = DEAD_QUEUE in dict(failure.headers or ())
                 failure = Failure(headers=() if was_moved else failure.headers)
-            letter.started_at_ms = 0
+            letter.started_at_ms = letter.late_receipt = 0
+            if to.tasks.tombstones and (key := letter.task_key) is not None:
+                to.tasks.remove_tombstone(key)
             self._enqueue_letter(to, letter, failure)
         queue.counters.redriven += len(letters)
         self.effort += ROW_EFFORT * len(letters)
         return 200, BulkResult(len(letters), more, result.until)
+
+    def _before_redrive(
+        self, queue: Queue, index: MessageIndex, letter: Record, target: Queue | None
+    ) -> None:
+        """Record the end of a row in the queues that its redrive takes it from."""
+        origin = self._original_queue(letter.failure.origin) if letter.failure.moved else None
+        to = target or origin or queue
+        if to is not queue:
+            span = index.row(letter.sequence)
+            self._note_move(queue, index, span, to)
+            if origin is not None and origin is not to:
+                self._note_move(origin, index, span, to)
 
     def _original_queue(self, origin: Origin) -> Queue | None:
         """Return the queue to which a moved message may return, or None if it has been deleted."""
@@ -187,7 +218,7 @@ class DeadLetters(Partition):
         letters, result = self._select_letters(queue, command)
         for letter in letters:
             row = queue.dead.row(letter.sequence)
-            self._retire(queue, queue.dead, row, Ending(FAILED), letter.died_ms)
+            self._retire(queue, queue.dead, row, _FAILED, letter.died_ms)
             queue.dead.remove(row)
         queue.counters.dropped += len(letters)
         return 200, result

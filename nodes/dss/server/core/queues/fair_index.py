@@ -5,7 +5,7 @@ order, so that it reads each block once, and updates the keys in a separate pass
 """
 
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import compress, repeat
 from operator import add
 from typing import Final
@@ -16,6 +16,7 @@ from dss.server.core.queues.blocks import (
     DUE,
     FAILURE,
     KEY,
+    KIND,
     LEASE_KIND,
     METADATA_SIZE,
     RECEIPT,
@@ -28,7 +29,7 @@ from dss.server.core.queues.blocks import (
     PackedBlock,
 )
 from dss.server.core.queues.fairness import NO_KEY, FairKeys
-from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.records import LEASED
 from dss.server.core.queues.refunds import Refunds
 from dss.server.core.queues.sizes import Totals
@@ -175,10 +176,13 @@ class FairIndex(MessageIndex):
         counts[LEASED] += len(rows.sequences)
         return rows
 
-    def remove_leased(self, deliveries: Sequence[tuple[int, int]]) -> list[int] | None:
+    def remove_leased(
+        self, deliveries: Sequence[tuple[int, int]], before: Callable[[Span], None] | None
+    ) -> list[int] | None:
         """Remove rows by (sequence number, receipt number), and return their sequence numbers.
 
         Change nothing and return None if any pair matches no lease, or a message appears twice.
+        Otherwise, first call `before` with each row, in sequence order.
         """
         receipts = dict(deliveries)
         if len(receipts) < len(deliveries) or not all(receipts.values()):
@@ -201,11 +205,17 @@ class FairIndex(MessageIndex):
             metadata_size += columns[METADATA_SIZE][at] if columns[METADATA_SIZE] else 0
             if columns[FAILURE]:
                 failure_ids.append(columns[FAILURE][at])
+        for number, positions in found.items() if before else ():
+            for at in positions:
+                before(Span(number, self.blocks[number], at, at + 1))  # type: ignore[misc]
         for failure_id in filter(None, failure_ids):
             self.failures.remove(failure_id)
         # A merge appends to the earlier block, so the positions that are yet to come stay valid.
         for number, positions in reversed(found.items()):
-            self.blocks[number].delete(*reversed(positions))
+            block = self.blocks[number]
+            for at in positions if block.has(KIND) else ():
+                self.tasks.remove_rows(block, at, at + 1)
+            block.delete(*reversed(positions))
             self._after_delete(number)
         self.fair.remove(keys.values(), list(keys), repeat(LEASED))
         self.counts[LEASED] -= len(keys)

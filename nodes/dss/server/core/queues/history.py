@@ -18,6 +18,7 @@ from dss.server.core.queues.blocks import (
     DUE,
     FAILURE,
     KEY,
+    KIND,
     METADATA_SIZE,
     OUTCOME,
     PRIORITY,
@@ -25,6 +26,8 @@ from dss.server.core.queues.blocks import (
     SEQUENCE,
     SIZE,
     STARTED_AT,
+    TASK_HIGH,
+    TASK_LOW,
     TRIES,
     UNCOUNTED,
     Block,
@@ -33,6 +36,7 @@ from dss.server.core.queues.endings import Ending
 from dss.server.core.queues.failures import Failures
 from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.records import ENDED, NACKED, NO_FAILURE, Failure
+from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.unix_clock import UnixClock
 
@@ -46,7 +50,18 @@ RANGE_SEQUENCES: Final = 512
 can end in any order, and each range may need another block to be unpacked and sorted. The rule is
 replicated, so it cannot count the blocks themselves.
 """
-_COPIED: Final = (SEQUENCE, SIZE, METADATA_SIZE, TRIES, PRIORITY, KEY, UNCOUNTED, STARTED_AT)
+_COPIED: Final = (
+    SEQUENCE,
+    SIZE,
+    METADATA_SIZE,
+    TRIES,
+    PRIORITY,
+    KEY,
+    UNCOUNTED,
+    STARTED_AT,
+    TASK_HIGH,
+    TASK_LOW,
+)
 
 
 class History(MessageIndex):
@@ -83,12 +98,18 @@ class History(MessageIndex):
         values[DUE] = [ended_ms] * count
         if ending.outcome:
             values[OUTCOME] = [ending.outcome] * count
+        if columns[KIND]:
+            values[KIND] = self.tasks.renumbered(source.tasks, span.values(KIND))
         first = values[SEQUENCE][0]
         if columns[FAILURE]:
             earlier = [source.failures[at] if at else NO_FAILURE for at in span.values(FAILURE)]
-            values[FAILURE] = [self.failures.add(_kept(one, ending), first) for one in earlier]
+            values[FAILURE] = [
+                self.failures.add(last_failure(one, ending), first) for one in earlier
+            ]
         elif ending.reason or ending.report:
-            values[FAILURE] = [self.failures.add(_kept(NO_FAILURE, ending), first, count)] * count
+            values[FAILURE] = [
+                self.failures.add(last_failure(NO_FAILURE, ending), first, count)
+            ] * count
         self.insert(bytes((ENDED,)) * count, values)
 
     def oldest_end_ms(self) -> int | None:
@@ -158,7 +179,7 @@ def _rows(block: Block) -> Iterator[tuple[int, int, int]]:
     return zip(ends, sequences, map(int.__add__, sizes, metadata_sizes, strict=False), strict=True)
 
 
-def _kept(failure: Failure, ending: Ending) -> Failure:
+def last_failure(failure: Failure, ending: Ending) -> Failure:
     """Combine a message's last failure with the ending of its last attempt."""
     if ending.reason:
         return replace(failure, cause=NACKED, reason=ending.reason, report=ending.report)
@@ -166,5 +187,6 @@ def _kept(failure: Failure, ending: Ending) -> Failure:
         failure = replace(failure, reason="")
     if ending.report is None:
         return failure
-    traceback = failure.report.traceback if failure.report else ""
-    return replace(failure, report=replace(ending.report, traceback=traceback))
+    earlier = failure.report or FailureReport()
+    report = replace(ending.report, traceback=earlier.traceback, exception=earlier.exception)
+    return replace(failure, report=report)

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from dss.server.core.queues import sizes
+from dss.server.core.queues import sizes, task_rows
 from dss.server.core.queues.blocks import (
     CODES,
     DUE,
@@ -18,6 +18,8 @@ from dss.server.core.queues.blocks import (
     FAILURE,
     INTERRUPTIONS,
     KEY,
+    KIND,
+    LATE_RECEIPT,
     LEASE_KIND,
     LOST_LEASES,
     METADATA_SIZE,
@@ -41,6 +43,7 @@ from dss.server.core.queues.failures import Failures
 from dss.server.core.queues.fairness import FairKeys
 from dss.server.core.queues.records import COUNTED, LEASED, Failure, Record
 from dss.server.core.queues.sizes import Totals
+from dss.server.core.queues.task_rows import TaskRows
 from dss.server.core.queues.timers import Timers
 
 BLOCK_ROWS: Final = 512
@@ -99,6 +102,7 @@ class MessageIndex:
 
     Attributes:
         counts: the number of rows for each byte value of `Block.states`.
+        tasks: the kinds and the keys of the rows that have a task id.
         fair: the keys of a `FairIndex`, to which the index reports each change.
     """
 
@@ -111,6 +115,7 @@ class MessageIndex:
         self.totals = Totals()
         self.fair: FairKeys | None = None
         self.failures = Failures(dead=timers is None)
+        self.tasks = TaskRows()
         self.arrival: dict[int, None] | None = {} if track_arrival else None
         self._firsts: list[int] = []
         """Each block's `first`, so that a search reads no blocks."""
@@ -168,12 +173,23 @@ class MessageIndex:
         return self.record(span.block, span.start)
 
     def record(self, block: Block, position: int) -> Record:
-        return self._with_failure(block.record(position))
+        return self._completed(block.record(position))
 
-    def _with_failure(self, record: Record) -> Record:
+    def _completed(self, record: Record) -> Record:
         if record.failure_id:
             record.failure = self.failures[record.failure_id]
+        if record.kind_number:
+            record.kind = self.tasks.kinds[record.kind_number]
         return record
+
+    def with_key(self, key: bytes, *, reverse: bool = False) -> Iterator[Record]:
+        """Yield the rows of a task's key in order. The caller may remove rows meanwhile."""
+        if not self.tasks.count:
+            return
+        sequences = self.tasks.candidates(key, self.blocks_after(self.tasks.hashed_through + 1))
+        for record in map(self.get, reversed(sequences) if reverse else sequences):
+            if record is not None and record.task_key == key:
+                yield record
 
     def blocks_after(self, sequence: int) -> list[Block]:
         """Return the blocks that may have sequence numbers above `sequence`."""
@@ -186,7 +202,7 @@ class MessageIndex:
     def records(self, after: int = 0, blocks: Iterable[Block] | None = None) -> Iterator[Record]:
         """Yield the rows above sequence number `after`, in order, by default from all blocks."""
         for block in self.blocks_after(after) if blocks is None else blocks:
-            yield from map(self._with_failure, block.records(block.position(after + 1)))
+            yield from map(self._completed, block.records(block.position(after + 1)))
 
     def matching(
         self, column: int, wanted: Callable[[int], bool], blocks: Iterable[Block]
@@ -295,6 +311,7 @@ class MessageIndex:
                 self.add(record)
             else:
                 record.failure_id = self.failures.add(record.failure, record.sequence)
+                record.kind_number = self.tasks.number_of(record.kind) if record.kind else 0
                 run.append(record)
                 last = record.sequence
         self._append_records(run)
@@ -309,6 +326,7 @@ class MessageIndex:
         if record.state != LEASED:
             record.receipt_number, record.lease_kind = 0, COUNTED
         record.failure_id = self.failures.add(record.failure, record.sequence)
+        record.kind_number = self.tasks.number_of(record.kind) if record.kind else 0
         if not self.blocks:
             self._add_block(0, Block())
         number = max(0, bisect_right(self._firsts, record.sequence) - 1)
@@ -354,13 +372,34 @@ class MessageIndex:
                 heap.watch(block, self._queue, min((row for row in rows if row[0]), default=None))
         if not values.keys().isdisjoint(_OPTIONAL_COLUMNS):
             self._use_columns(sum(1 << column for column in _OPTIONAL_COLUMNS if column in values))
+        if KIND in values:
+            self.tasks.count_rows(values[KIND], 1)
+            if sequences[0] <= self.tasks.hashed_through:
+                end = min(position + len(states), block.position(self.tasks.hashed_through + 1))
+                self.tasks.add_keys(block.columns, position, end)
+        if self.tasks.count and len(self.blocks) > task_rows.SCANNED_BLOCKS:
+            self._hash_keys()
         self._count_states(states, 1, sequences[0])
         self._count(len(states), sum(values.get(SIZE, ())), sum(values.get(METADATA_SIZE, ())))
 
+    def _hash_keys(self) -> None:
+        """Add the keys of all but the newest blocks to the hash table."""
+        after = self.tasks.hashed_through
+        through = self._firsts[-task_rows.SCANNED_BLOCKS] - 1
+        if through <= after:
+            return
+        for block in self.blocks_after(after + 1)[: -task_rows.SCANNED_BLOCKS]:
+            if block.has(KIND):
+                columns = block.transient_columns()
+                self.tasks.add_keys(columns, bisect_right(columns[SEQUENCE], after), len(block))
+        self.tasks.hashed_through = through
+
     def load(self, packed: PackedBlock) -> None:
-        """Add a block from a snapshot, after all other rows. Load the failures first."""
+        """Add a block from a snapshot, after all other rows. Load the failures and kinds first."""
         block = Block(packed)
         self._add_block(len(self.blocks), block)
+        if self.tasks.count and len(self.blocks) > task_rows.SCANNED_BLOCKS:
+            self._hash_keys()
         self._watch(block)
         self._use_columns(packed.present & sum(1 << column for column in _OPTIONAL_COLUMNS))
         self._count_states(packed.states, 1, packed.first)
@@ -380,6 +419,7 @@ class MessageIndex:
         span.block.set(LEASE_KIND, span.start, record.lease_kind)
         span.block.set(LOST_LEASES, span.start, record.lost_leases)
         span.block.set(INTERRUPTIONS, span.start, record.interruptions)
+        span.block.set(LATE_RECEIPT, span.start, record.late_receipt)
         span.block.set(TRIES, span.start, record.tries)
         span.block.set(UNCOUNTED, span.start, record.uncounted)
         span.block.set(NOT_BEFORE, span.start, record.not_before_ms)
@@ -438,6 +478,8 @@ class MessageIndex:
         if columns[FAILURE]:
             for failure_id in filter(None, columns[FAILURE][start:end]):
                 self.failures.remove(failure_id)
+        if columns[KIND]:
+            self.tasks.remove_rows(block, start, end)
         if self.arrival is not None:
             for sequence in columns[SEQUENCE][start:end]:
                 del self.arrival[sequence]
@@ -484,6 +526,7 @@ class MessageIndex:
             block.clear()
         self.blocks, self._firsts, self.counts = [], [], [0] * CODES
         self.failures = Failures(dead=self.failures.dead)
+        self.tasks = TaskRows()
         self._count(-self.totals.messages, -self.totals.bytes, -self.totals.metadata_bytes)
 
     def forget_arrival(self) -> None:
@@ -496,6 +539,7 @@ class MessageIndex:
         for block in self.blocks:
             block.shrink()
         self.failures.shrink()
+        self.tasks.shrink()
         if self.arrival is not None:
             self.arrival = sizes.shrunk(self.arrival)
 
@@ -523,9 +567,11 @@ class MessageIndex:
         if not count:
             self._optional, self._row_bytes = 0, sizes.ROW_BYTES
         row_bytes = self._row_bytes + (0 if self.arrival is None else sizes.ARRIVAL_BYTES)
-        memory = count * row_bytes + self.failures.memory - self.totals.memory
+        memory = count * row_bytes + self.failures.memory + self.tasks.memory - self.totals.memory
+        tasks = self.tasks.count - self.totals.tasks
         for totals in (self.totals, self._partition):
             totals.messages += messages
             totals.bytes += size
             totals.metadata_bytes += metadata_size
             totals.memory += memory
+            totals.tasks += tasks

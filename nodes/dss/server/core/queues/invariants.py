@@ -11,6 +11,7 @@ from dss.server.core.queues.endings import CANCELLED
 from dss.server.core.queues.fair_index import BLOCK_FACTOR
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.record_store import RecordStore, RecordTotals, Series
 from dss.server.core.queues.records import (
     BEHIND,
     DEAD,
@@ -25,6 +26,7 @@ from dss.server.core.queues.records import (
     with_dead_headers,
 )
 from dss.server.core.queues.sizes import metadata_size
+from dss.server.core.queues.task_rows import task_of
 
 
 def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
@@ -67,16 +69,46 @@ def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
         assert not queue.messages[sequence].deliveries, (context, sequence)
     for sequence in queue.refunds.leases:
         assert queue.messages[sequence].state == LEASED, (context, sequence)
+    tables = queue.tasks
+    merged = {key: sequence for sequence, keys in tables.merged.items() for key in keys}
+    assert merged == tables.aliases, context
+    assert tables.ended.keys() <= tables.merged.keys(), context
+    for sequence in tables.merged.keys() - tables.ended.keys():
+        assert queue.messages.find(sequence) or queue.dead.find(sequence), (context, sequence)
+    assert list(tables.tombstones.values()) == sorted(tables.tombstones.values()), context
     sent_ms = [entry[2] for entry in queue.dedup_ids.entries(-1)]
     assert sent_ms == sorted(sent_ms), context
     return buffered
+
+
+def check_records(records: RecordStore, payloads: PayloadBuffer) -> set[int]:
+    """Assert the invariants of the ended records, and return their buffered payloads."""
+    totals = RecordTotals()
+    pages: set[int] = set()
+    kept: Counter[int] = Counter()
+    for queue, number, series in records.in_order():
+        context = f"the records of queue {queue!r}, class {number}"
+        expected = Series([totals])
+        for group in series.groups:
+            expected.load_group(group)
+        expected.append(series.open, sum(head.payload_bytes for head in series.open_heads()), 0)
+        assert series.totals == expected.totals, (context, series.totals, expected.totals)
+        assert series.totals.records > 0, context
+        assert not series.is_full, context
+        pages.update(series.pages_after(payloads.spilled))
+        kept.update(filter(payloads.spilled.__lt__, series.kept_payloads()))
+    assert records.totals == totals, (records.totals, totals)
+    assert kept == {key: count for key, count in records.kept.items() if key > payloads.spilled}
+    assert None not in payloads.get([*pages, *kept]), "a record has lost its payload"
+    return pages | kept.keys()
 
 
 def _checked_rows(index: MessageIndex, context: str) -> Iterator[Record]:
     """Yield the rows of `index`, and assert that its blocks and counts are consistent with them."""
     counts = [0] * CODES
     failures: Counter[Failure] = Counter()
-    size = metadata = last = 0
+    kinds: Counter[int] = Counter()
+    size = metadata = last = hashed = 0
     first_ready: Record | None = None
     for block in index.blocks:
         sequences = block.columns[SEQUENCE]
@@ -89,6 +121,9 @@ def _checked_rows(index: MessageIndex, context: str) -> Iterator[Record]:
             assert code == state_code(record.state, record.priority), (context, record)
             assert index.arrival is None or record.sequence in index.arrival, (context, record)
             counts[code] += 1
+            if record.kind_number:
+                kinds[record.kind_number] += 1
+                hashed += record.sequence <= index.tasks.hashed_through
             size += record.size
             metadata += record.metadata_size
             if record.failure is not NO_FAILURE:
@@ -105,6 +140,8 @@ def _checked_rows(index: MessageIndex, context: str) -> Iterator[Record]:
         context
     )
     assert index.arrival is None or len(index.arrival) == len(index), context
+    assert {number: rows for number, _, rows in index.tasks.save()} == kinds, context
+    assert (totals.tasks, index.tasks.hashed) == (kinds.total(), hashed), context
     assert dict(index.failures.counted()) == failures, context
     grouped = sum(count for failure, count in failures.items() if index.failures.death(failure))
     assert sum(group.count for group in index.failures.groups.values()) == grouped, context
@@ -119,6 +156,7 @@ def _check_payload(record: Record, payloads: PayloadBuffer, context: str) -> Non
     message = with_dead_headers(decode_payload(payload), record.failure.headers)
     found = (len(message.body), metadata_size(message), key_hash(message.key))
     assert found == (record.size, record.metadata_size, record.key), (context, record)
+    assert record.kind is None or task_of(message) == (record.task_key, record.kind), context
 
 
 def _check_fairness(index: MessageIndex, context: str) -> None:

@@ -36,15 +36,19 @@ from dss.base.limits import KIB, MIB, QUEUES_MAX
 from dss.server.common.internal_limits import EXPIRY_RETRY_MS, SWEEP_ITEMS_MAX
 from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.server.core.payloads import LivePayloads, PayloadBuffer, Payloads
-from dss.server.core.queues import legacy_snapshots, sizes, snapshots, views
+from dss.server.core.queues import legacy_snapshots, sizes, snapshots, task_snapshots, views
 from dss.server.core.queues.backups import Backups
 from dss.server.core.queues.blocks import OUTCOME, ROW_OVERHEAD_BYTES, SENT, Deadline
+from dss.server.core.queues.cancellations import Cancellations
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
+    AckRangesWithResults,
     AckReceiptRanges,
+    AckWithResults,
     BulkResult,
     Cancel,
+    CancelTasks,
     ChangeKey,
     Configure,
     Drop,
@@ -52,6 +56,7 @@ from dss.server.core.queues.commands import (
     Expire,
     Extend,
     Fail,
+    HoldDeliveries,
     MarkBackup,
     Nack,
     Pause,
@@ -59,28 +64,36 @@ from dss.server.core.queues.commands import (
     Purge,
     Receive,
     Redrive,
+    RefuseResults,
     Reject,
+    RejectWithResults,
     Release,
     Restore,
+    RestoreRecords,
     Resume,
     Send,
     SendBodies,
     SendUnique,
     SendWithOptions,
     SetClock,
+    SetTombstones,
+    Start,
     TrimHistory,
+    TrimRecords,
     Withdraw,
     queue_codec,
 )
 from dss.server.core.queues.controls import Controls
 from dss.server.core.queues.fair_index import FairIndex
-from dss.server.core.queues.invariants import check_queue
+from dss.server.core.queues.invariants import check_queue, check_records
 from dss.server.core.queues.marks import sequences_after
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receives import Receives
+from dss.server.core.queues.record_store import RecordStore
 from dss.server.core.queues.records import DELAYED, LEASED, Counters, Record
 from dss.server.core.queues.restores import Restores
+from dss.server.core.queues.retention import Retention
 from dss.server.core.queues.sends import DEDUP_SWEEP_IDS
 from dss.server.core.queues.settlements import Settlements
 from dss.server.core.queues.timers import NEVER_MS
@@ -95,11 +108,12 @@ _REPLACED: Final = (
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
     "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms", "drops", "_dropped",
     "history_totals", "recent_endings", "unix_clock", "_cancelling", "marks", "pinned_totals",
+    "records",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
 
-class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
+class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Controls, Backups):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int) -> None:
@@ -141,6 +155,16 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
             Cancel: self._cancel,
             TrimHistory: self._trim_history,
             MarkBackup: self._mark_backup,
+            AckWithResults: self._ack,
+            AckRangesWithResults: self._ack,
+            RejectWithResults: self._reject,
+            Start: self._start,
+            CancelTasks: self._cancel_tasks,
+            SetTombstones: self._set_tombstones,
+            HoldDeliveries: self._hold_deliveries,
+            TrimRecords: self._trim_records,
+            RefuseResults: self._refuse_results,
+            RestoreRecords: self._restore_records,
         }
 
     # --- Machine ---
@@ -158,7 +182,10 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         if self.marks:
             self._expire_marks()
         handlers = self._handlers
-        return [handlers[type(command)](command) for command in commands]
+        results = [handlers[type(command)](command) for command in commands]
+        if self.records.full:
+            self.records.close_pages(self._close_page)
+        return results
 
     def replay(self, index: int, log_ms: int, commands: Sequence[Any]) -> None:
         """Do as `apply` for an entry whose results no request waits for, as on a follower."""
@@ -222,8 +249,10 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         return [Expire()]
 
     def checkpoint(self, logged_ms: int) -> Expire | None:
-        # A history is trimmed by Unix time, which a new leader records only along with a command.
-        needs_clock = self.history_totals.messages and not self._has_wall_clock
+        # These are trimmed by Unix time, which a new leader records only along with a command.
+        needs_clock = (
+            self.history_totals.messages or self.records.queues
+        ) and not self._has_wall_clock
         return Expire() if needs_clock or self.next_due_ms() is not None else None
 
     def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> SetClock | None:
@@ -238,7 +267,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         fair = filter(None, [self._queues[name].messages.fair for name in self._refills_ms])
         buckets = sum([len(keys.buckets) for keys in fair])
         rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
-        return rows + self._totals.dedup_ids + buckets + self.payloads.size // KIB
+        size = self.payloads.size + self.records.totals.memory
+        tables = sum([queue.tasks.memory for queue in self._in_use.values()]) // sizes.ALIAS_BYTES
+        return rows + self._totals.dedup_ids + buckets + tables + size // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
         """Encode a snapshot incrementally. See core.machine.PiecewiseMachine."""
@@ -254,6 +285,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
             drops=(self.drops, self._dropped),
             clock_offsets=self.unix_clock.offsets,
             marks=self.marks,
+            records=self.records,
         )
 
     def restore(self, data: SnapshotData) -> None:
@@ -265,13 +297,13 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         This machine is unchanged until that function is called.
         """
         fresh = QueueMachine(self.partition)
-        fresh._load(data)
+        fresh._load(data, self.records)
         # Break the reference cycle, so that the replaced state is freed without a collection.
         fresh._handlers = {}
         return partial(swap_state, self, fresh, _REPLACED)
 
-    def _load(self, data: SnapshotData) -> None:
-        """Load a snapshot into this machine, which must be empty."""
+    def _load(self, data: SnapshotData, replaced: RecordStore) -> None:
+        """Load a snapshot into this machine, which must be empty. Share memory with `replaced`."""
         state = snapshots.decode_state(data)
         self.level, self._sequence, self._token = state.level, state.sequence, state.token
         payloads: Payloads = {}
@@ -302,6 +334,11 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
             self.drops, self._dropped = state.drops
             self.unix_clock = UnixClock(state.clock_offsets)
             self.marks = snapshots.load_marks(state, self.pinned_totals)
+            if state.tasks is not None:
+                self.records = task_snapshots.load_records(state.tasks, spilled, replaced)
+                for tables in state.tasks.tables:
+                    task_snapshots.load_tables(self._tasks_of(self._queues[tables.queue]), tables)
+                    self._schedule_refill(tables.queue)
         else:
             spilled, payloads = 0, {each: payloads[each] for each in sorted(payloads)}
         self.payloads = PayloadBuffer(spilled, state.sequence, payloads)
@@ -314,7 +351,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
 
     @property
     def payload_bytes(self) -> int:
-        return _disk_bytes(self._totals) + self.history_bytes + _disk_bytes(self.pinned_totals)
+        rows = _disk_bytes(self._totals) + self.history_bytes + _disk_bytes(self.pinned_totals)
+        return rows + self.records.totals.disk
 
     @property
     def history_bytes(self) -> int:
@@ -328,7 +366,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         indexes = [index for queue in self._queues.values() for index in queue.indexes]
         indexes += self._pinned_indexes()
         blocks = (block for index in indexes for block in index.blocks if block.first <= spilled)
-        return snapshots.LiveBlocks(spilled, (block.pack() for block in blocks))
+        records = task_snapshots.live_payloads(self.records)
+        return snapshots.LiveBlocks(spilled, (block.pack() for block in blocks), records)
 
     # --- backups and checks ---
 
@@ -348,9 +387,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
     def reset_for_restore(self, log_ms: int, floor: int) -> None:
         """Adapt this partition, just loaded from a backup, for use in a new cluster.
 
-        All leased messages become visible again. Each new message's sequence number and each new
-        delivery's fencing token will be greater than `floor`, so that they cannot collide with
-        those that the old cluster issued after the backup.
+        All leased messages become visible again, unless they must not run twice. Each new message's
+        sequence number and each new delivery's fencing token will be greater than `floor`, so that
+        they cannot collide with those that the old cluster issued after the backup.
         """
         assert self._token < floor, (self._token, floor)
         self._log_ms = log_ms
@@ -361,6 +400,12 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
             leased = [one for one in queue.messages.records(blocks=blocks) if one.state == LEASED]
             deliveries = tuple((one.sequence, one.receipt_number) for one in leased)
             self._release(Release(queue.name, deliveries))
+            if queue.tasks.holds:
+                queue.tasks.holds.clear()
+                queue.tasks.count_memory()
+                self._schedule_refill(queue.name)
+        self.records.refuses_results = False
+        self.records.close_pages(self._close_page)
 
     def check_invariants(self) -> None:
         queues, totals = self._queues.values(), self._totals
@@ -368,11 +413,12 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         context = f"partition {self.partition} at sequence {self._sequence}: {totals}"
         pinned = self._pinned_indexes()
         spilled = self.payloads.spilled
-        only_pinned = sequences_after(spilled, pinned)
-        if only_pinned:
-            only_pinned -= sequences_after(spilled, (queue.history for queue in queues))
-        assert None not in self.payloads.get(list(only_pinned)), context
-        assert buffered + len(only_pinned) == len(self.payloads), context
+        rowless = sequences_after(spilled, pinned) | check_records(self.records, self.payloads)
+        if rowless:
+            rowless -= sequences_after(spilled, (one for queue in queues for one in queue.indexes))
+        assert None not in self.payloads.get(list(rowless)), context
+        assert buffered + len(rowless) == len(self.payloads), context
+        assert self.records.queues.keys() <= self._queues.keys(), context
         assert self.pinned_totals.messages == sum(map(len, pinned)), context
         assert self.can_spill or not self.payloads.spilled, context
         assert all(queue.is_empty or queue.name in self._in_use for queue in queues), context
@@ -403,7 +449,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
     def throttled_by(self, queue: str, key: int) -> str | None:
         """Return what holds back the ready messages with a key's hash, or None."""
         found = self._queues.get(queue)
-        if found is not None and found.paused_until_ms:
+        if found is not None and (found.paused_until_ms or found.tasks.holds):
             return "timed_pause"
         return found.flow.throttled_by(key, self._log_ms) if found and found.flow else None
 
@@ -412,7 +458,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         found = self._queues.get(queue)
         if found is None or not found.messages.blocks or found.settings.paused:
             return None
-        if found.paused_until_ms or (found.flow and not found.flow.deliverable(self._log_ms)):
+        is_stopped = found.paused_until_ms or found.tasks.holds
+        if is_stopped or (found.flow and not found.flow.deliverable(self._log_ms)):
             return None
         span = found.messages.next_ready(1)
         return None if span is None else (found.messages.top_priority, span.values(SENT)[0])
@@ -430,8 +477,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
 
     @property
     def is_empty(self) -> bool:
-        """True if no queue has a message, a dead letter, a history, a dedup id or a pinned row."""
-        return not self._index_memory
+        """True if no queue has a message, a dead letter, a history, a dedup id or a record."""
+        return not (self._index_memory or self.records.queues)
 
     @property
     def _index_memory(self) -> int:
@@ -444,7 +491,10 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
 
     @property
     def memory_bytes(self) -> int:
-        """The estimated memory of the indexes, the dedup ids and the buffered payloads."""
+        """The estimated memory of the indexes, the dedup ids and the buffered payloads.
+
+        It omits the ended records, which have a budget of their own. See `record_totals`.
+        """
         return self._index_memory + self.payloads.memory
 
     @property
@@ -456,8 +506,11 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
     def copy_bytes(self) -> int:
         """The estimated extra memory that saving or installing a snapshot needs."""
         # The copy's rows are compressed. Its keys, failures and dedup ids are not.
+        # It shares the index of the ended records.
         rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
+        tasks = self._totals.tasks + self.history_totals.tasks + self.pinned_totals.tasks
         saved = rows * (sizes.ROW_BYTES - sizes.SNAPSHOT_ROW_BYTES)
+        saved += tasks * (sizes.TASK_ROW_BYTES - sizes.TASK_SNAPSHOT_BYTES)
         return self._index_memory - saved + min(self.payloads.memory, SNAPSHOT_BUFFER_BYTES)
 
     def memory_of(self, queue: str) -> int:
@@ -503,6 +556,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
     def shrink(self) -> None:
         """Free memory that is not needed at the moment. Replicated state is unchanged."""
         self.payloads.shrink()
+        if self.records.kept:
+            spilled, kept = self.payloads.spilled, self.records.kept.items()
+            self.records.kept = {sequence: count for sequence, count in kept if sequence > spilled}
         for queue in self._in_use.values():
             queue.shrink()
         for index in self._pinned_indexes() if self.marks else ():
@@ -515,6 +571,11 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         """Return the number of messages of `queue` in this partition, excluding dead letters."""
         found = self._queues.get(queue)
         return len(found.messages) if found else 0
+
+    def unindexed(self, queue: str) -> int:
+        """Return how many messages, dead letters and history entries of `queue` have no task id."""
+        found = self._queues.get(queue)
+        return sum([len(index) - index.tasks.count for index in found.indexes]) if found else 0
 
     def remembers(self, queue: str, dedup_id: str | None, unique_id: str | None = None) -> bool:
         """Return True if a message with these ids would be a duplicate."""
@@ -708,6 +769,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls, Backups):
         self._schedule_refill(queue.name)
         self._in_use.pop(queue.name, None)
         self._became_ready.pop(queue.name, None)
+        self._delete_records(queue.name)
+        self._awaited_ends.update(dict.fromkeys(self.awaited))
 
 
 def _disk_bytes(totals: sizes.Totals) -> int:

@@ -5,9 +5,9 @@ successor to a partition that is already saved, and acknowledge the message in o
 would then be missing. A backup therefore takes three steps, each in all partitions before the next:
 
 1. **Begin.** The partition pins every message that ends from now on: it keeps the row and payload.
-2. **Seal.** The partition records its newest sequence number. Newer messages are not pinned, so the
-   pinned ones cannot outgrow the backlog, however long the backup takes.
-3. **Export.** The backup removes the newer messages from its copy, and requeues the pinned ones.
+2. **Seal.** The partition records its newest sequence number, after closing its pages of ended
+   records. Newer messages are not pinned, so the pinned ones cannot outgrow the backlog.
+3. **Export.** The backup removes newer messages and pages, and requeues the pinned ones.
 
 At any moment between the first two steps, each unfinished job has a message in some partition. That
 message is older than the seal, and it has either not ended or is pinned, so the backup has it.
@@ -16,10 +16,10 @@ Marks are replicated, so they survive a failover. A mark expires unless its back
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from dss.server.core.queues.blocks import FAILURE, SEQUENCE
+from dss.server.core.queues.blocks import FAILURE, KIND, SEQUENCE
 from dss.server.core.queues.commands import Configure
 from dss.server.core.queues.failures import Failures
 from dss.server.core.queues.index import MessageIndex, Span
@@ -39,12 +39,19 @@ class Pinned(MessageIndex):
         self.definition = definition
         """The command that creates the queue again, in case it is deleted during the backup."""
 
+    def _hash_keys(self) -> None:
+        """Do nothing, because no lookup reads pinned rows."""
+
     def keep(self, source: MessageIndex, span: Span) -> None:
         """Copy rows of `source`, which the caller then removes."""
         columns = span.block.columns
         for run in span.consecutive():
             rows = slice(run.start, run.end)
-            values = {number: column[rows] for number, column in enumerate(columns) if column}
+            values: dict[int, Sequence[int]] = {
+                number: column[rows] for number, column in enumerate(columns) if column
+            }
+            if KIND in values:
+                values[KIND] = self.tasks.renumbered(source.tasks, values[KIND])
             for failure_id in filter(None, values.get(FAILURE, ())):
                 self.failures.add(source.failures[failure_id], values[SEQUENCE][0])
             self.insert(bytes(span.block.states[rows]), values)
@@ -53,6 +60,7 @@ class Pinned(MessageIndex):
         """Fill this empty index with all rows of `source`. The blocks stay compressed."""
         for failure, count in source.failures.counted():
             self.failures.add(failure, 1, count)
+        self.tasks.load(source.tasks.save())
         for block in source.blocks:
             self.load(block.pack())
 
@@ -62,6 +70,8 @@ class Mark:
 
     Attributes:
         through: the highest sequence number that belongs to the backup.
+        before_seal: how many items of `pinned` have the rows that ended before the seal. The backup
+            has the records of only those.
     """
 
     def __init__(self, totals: Totals, began_ms: int, until_ms: int, through: int) -> None:
@@ -69,9 +79,15 @@ class Mark:
         self.until_ms = until_ms
         self.through = through
         self.pinned: list[Pinned] = []
+        self.before_seal = 0
         self._totals = totals
         self._newest: dict[tuple[str, int], Pinned] = {}
         """The last item of `pinned` for each queue's name and incarnation."""
+
+    def seal(self, through: int) -> None:
+        self.through = through
+        self.before_seal = len(self.pinned)
+        self._newest = {}
 
     def add_index(self, definition: Configure) -> Pinned:
         index = Pinned(definition, self._totals)

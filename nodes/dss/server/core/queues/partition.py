@@ -1,27 +1,44 @@
 """The state of a partition, and the message state transitions that all commands share.
 
 The command handlers are mixins on top of `Partition`, in sends.py, restores.py, receives.py,
-settlements.py, controls.py, backups.py and dead_letters.py.
+settlements.py, cancellations.py, retention.py, controls.py,
+backups.py and dead_letters.py.
 """
 
 from collections.abc import Sequence
+from itertools import compress
+from operator import not_
 from typing import Any, Final
 
-from dss.base.levels import BASE_LEVEL
+from msgspec.structs import replace
+
+from dss.base.levels import BASE_LEVEL, TASK_RECORDS_LEVEL
 from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.payloads import PayloadBuffer
-from dss.server.core.queues.blocks import KEY, SEQUENCE
-from dss.server.core.queues.commands import Delivered, QueueSettings, Settled
-from dss.server.core.queues.endings import Ending, RecentEndings
+from dss.server.core.queues import task_records
+from dss.server.core.queues.blocks import KEY, KIND, OUTCOME, SEQUENCE, TASK_HIGH, TASK_LOW
+from dss.server.core.queues.commands import Delivered, QueueSettings, Settled, TaskResult
+from dss.server.core.queues.endings import CANCELLED, INTERRUPTED, Ending, RecentEndings
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.history import History
 from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.keys import KeyOrder
 from dss.server.core.queues.marks import Mark, Pinned, sequences_after
-from dss.server.core.queues.queue import NO_HISTORY, NO_KEYS, NO_MESSAGES, Queue
-from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
+from dss.server.core.queues.queue import NO_HISTORY, NO_KEYS, NO_MESSAGES, NO_TASK_TABLES, Queue
+from dss.server.core.queues.record_store import (
+    OPTIONAL,
+    RESTORED,
+    RecordStore,
+    Series,
+    class_of,
+    retention_ms,
+)
+from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Failure, Record
+from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
+from dss.server.core.queues.task_records import ALIAS, KEY_HALVES, TaskRecord
+from dss.server.core.queues.task_tables import TaskTables
 from dss.server.core.queues.timers import NEVER_MS, Timers
 from dss.server.core.queues.unix_clock import UnixClock
 
@@ -73,6 +90,16 @@ class Partition:
         self.pinned_totals = Totals()
         """The totals of the rows that those marks pin, which `_totals` also omits."""
         self.recent_endings = RecentEndings()
+        self.records = RecordStore()
+        self.awaited: dict[bytes | int, Any] = {}
+        """The keys and sequence numbers whose ends `take_ended` reports. The queue service owns the
+        table. Not replicated.
+        """
+        self._awaited_ends: dict[bytes | int, None] = {}
+        self.cancelled_later: list[tuple[str, int]] = []
+        """The (queue, sequence number) of the messages that an earlier cancellation has just ended.
+        It is filled only with `attaches_payloads`. Not replicated.
+        """
         self.unix_clock = UnixClock()
         self._cancelling: dict[int, str] = {}
         """The queue of each leased message that was cancelled, by sequence number. It is derived
@@ -126,6 +153,19 @@ class Partition:
             queue.allocate(self._totals, self._timers, self.level, self._log_ms)
             self._totals.overhead += QUEUE_TABLES_BYTES
 
+    def _tasks_of(self, queue: Queue) -> TaskTables:
+        """Return a queue's aliases, tombstones and holds for writing."""
+        if queue.tasks is NO_TASK_TABLES:
+            queue.tasks = TaskTables(self._totals)
+        self._in_use[queue.name] = queue
+        return queue.tasks
+
+    def _storable(self, report: FailureReport | None) -> FailureReport | None:
+        """Return a report without the fields that the partition's feature level does not have."""
+        if report is not None and report.exception and self.level < TASK_RECORDS_LEVEL:
+            return replace(report, exception="")
+        return report
+
     # --- token buckets -------------------------------------------------------------------
 
     def _schedule_refill(self, name: str) -> None:
@@ -134,6 +174,8 @@ class Partition:
         due_ms = queue.flow.due_ms(self._log_ms) if queue and queue.flow else NEVER_MS
         if queue is not None and queue.paused_until_ms:
             due_ms = min(due_ms, queue.paused_until_ms)
+        if queue is not None and queue.tasks.holds:
+            due_ms = min(due_ms, *queue.tasks.holds.values())
         previous_ms = self._refills_ms.pop(name, NEVER_MS)
         if due_ms < NEVER_MS:
             self._refills_ms[name] = due_ms
@@ -161,6 +203,10 @@ class Partition:
             self._index_backlog(self._queues[name])
             if self._queues[name].paused_until_ms <= self._log_ms:
                 self._queues[name].paused_until_ms = 0
+            if (tables := self._queues[name].tasks).holds:
+                holds = tables.holds.items()
+                tables.holds = {holder: end_ms for holder, end_ms in holds if end_ms > self._log_ms}
+                tables.count_memory()
             self._became_ready[name] = None
             self._schedule_refill(name)
         self._refill_ms = min(self._refills_ms.values(), default=NEVER_MS)
@@ -297,23 +343,47 @@ class Partition:
             elif key and (following := keys.advance(key, sequence)) is not None:
                 self._unblock(queue, queue.messages[following])
 
-    def _end(self, queue: Queue, span: Span, ending: Ending) -> None:
+    def _end(
+        self, queue: Queue, span: Span, ending: Ending, results: Sequence[TaskResult | None] = ()
+    ) -> None:
         """End messages that are all in the same state: delete them, or move them to the history."""
+        if results or queue.messages.tasks.count or INTERRUPTED <= ending.outcome <= CANCELLED:
+            self._write_records(queue, queue.messages, span, ending, results)
         self._retire(queue, queue.messages, span, ending, self._log_ms)
         self._dequeue(queue, span)
+
+    def _end_cancelled(
+        self,
+        queue: Queue,
+        record: Record,
+        reason: str = "",
+        report: FailureReport | None = None,
+        *,
+        is_deferred: bool = True,
+    ) -> None:
+        """End a message as cancelled.
+
+        Args:
+            is_deferred: False if the current command is the cancellation, whose result lists it.
+        """
+        queue.counters.withdrawn += 1
+        self._end(queue, queue.messages.row(record.sequence), Ending(CANCELLED, reason, report))
+        if is_deferred and self.attaches_payloads and record.kind is not None:
+            self.cancelled_later.append((queue.name, record.sequence))
 
     def _retire(
         self, queue: Queue, index: MessageIndex, span: Span, ending: Ending, ended_ms: int
     ) -> None:
-        """Record the end of rows at log time `ended_ms`. The caller removes them from `index`."""
+        """Dispose of rows that ended at log time `ended_ms`. The caller removes them."""
         sequences = span.values(SEQUENCE)
-        self.recent_endings.add(queue.name, queue.incarnation, sequences, ending.outcome, ended_ms)
+        self._note_ends(queue, index, span, sequences, ending.outcome, ended_ms)
         pinned = 0
         for mark in self.marks.values() if self.marks else ():
             pinned = max(pinned, mark.pin(queue, index, span))
             self.effort += ROW_EFFORT + pinned
         if queue.settings.history_ms is None:
-            self.payloads.drop(sequences[pinned:] if pinned else sequences)
+            unpinned = sequences[pinned:] if pinned else sequences
+            self.payloads.drop(self._unkept(unpinned) if self.records.kept else unpinned)
             return
         clock = self.unix_clock
         is_letter = index is queue.dead
@@ -321,17 +391,131 @@ class Partition:
         self._history_of(queue).keep(index, span, ending, unix_ms, clock)
         self.effort += ROW_EFFORT + len(sequences)
 
+    def _note_ends(
+        self,
+        queue: Queue,
+        index: MessageIndex,
+        span: Span,
+        sequences: Sequence[int],
+        outcome: int,
+        log_ms: int,
+        moved_to: str = "",
+    ) -> None:
+        """Update what refers to rows of `index` that leave `queue` and its dead letters."""
+        # A task has a record, which must not appear to be an ordinary message once it has expired.
+        plain = sequences
+        if index.tasks.count:
+            plain = list(compress(sequences, map(not_, span.values(KIND))))
+        if plain:
+            self.recent_endings.add(queue.name, queue.incarnation, plain, outcome, log_ms, moved_to)
+        if self.awaited:
+            self._wake(span)
+        tables = queue.tasks
+        if tables.tombstones:
+            self._renew_tombstones(queue, index, span)
+        for sequence in filter(tables.merged.__contains__, sequences) if tables.merged else ():
+            record = index[sequence]
+            keep_ms = retention_ms(record.kind.result_ttl_ms if record.kind else 0)
+            expires_at_ms = self.unix_clock.unix_ms(self._log_ms) + keep_ms
+            tables.ended[sequence] = record.task_key or b"", expires_at_ms
+
+    def _renew_tombstones(self, queue: Queue, index: MessageIndex, span: Span) -> None:
+        """Restart the tombstones of the marked leases among rows that end."""
+        if index is queue.messages and span.has(OUTCOME):
+            marked = map(index.__getitem__, compress(span.values(SEQUENCE), span.values(OUTCOME)))
+            keys = [record.task_key or b"" for record in marked]
+            queue.tasks.set_tombstones(
+                filter(queue.tasks.tombstones.__contains__, keys), self._log_ms
+            )
+
+    def _has_marked_lease(self, queue: Queue, key: bytes) -> bool:
+        return any(record.outcome for record in queue.messages.with_key(key))
+
+    # --- ended records -------------------------------------------------------------------
+
+    def _write_records(
+        self,
+        queue: Queue,
+        index: MessageIndex,
+        span: Span,
+        ending: Ending,
+        results: Sequence[TaskResult | None] = (),
+        death: Failure | None = None,
+        moved_to: str = "",
+    ) -> None:
+        """See `RecordStore.add_rows`."""
+        if self.level >= TASK_RECORDS_LEVEL:
+            self.records.add_rows(
+                queue.name, index, span, ending, results, self.unix_clock, self._log_ms, death,
+                moved_to,
+            )  # fmt: skip
+            self.effort += span.end - span.start
+
+    def _record_alias(
+        self, queue: Queue, key: bytes, sequence: int, survivor: bytes, expires_at_ms: int
+    ) -> None:
+        """Store the alias from a merged send's key to a message that has ended."""
+        now_ms = self.unix_clock.unix_ms(self._log_ms)
+        high, low = KEY_HALVES.unpack(key)
+        record = TaskRecord(
+            high, low, sequence, "alias", ALIAS, expires_at_ms, 0, 0, "", 0, 0, now_ms, 0, now_ms,
+            survivor=survivor,
+        )  # fmt: skip
+        # An alias that outlives the shortest retention leads to a result, so it is not optional.
+        keep_ms = expires_at_ms - now_ms
+        is_optional = keep_ms <= task_records.RETENTION_MS_MIN and not self.has_results(queue.name)
+        self.records.add(
+            queue.name, record, class_of(0 if is_optional else max(1, keep_ms)), now_ms
+        )
+
+    def has_results(self, queue: str) -> bool:
+        """Return True if a queue has records that are kept for a result's TTL."""
+        return any(number % RESTORED != OPTIONAL for number in self.records.queues.get(queue, ()))
+
+    def _close_page(self, series: Series) -> None:
+        """Store a page as a payload. This takes a sequence number, so no send may call it."""
+        self._sequence += 1
+        before = len(series.open)
+        self.payloads.add((self._sequence,), (series.close_page(self._sequence),))
+        self.effort += ROW_EFFORT + before - len(series.open)
+
+    def _wake(self, span: Span) -> None:
+        """Note the awaited ones among rows that end."""
+        names: list[bytes | int] = list(span.values(SEQUENCE))
+        if span.has(KIND):
+            names += map(
+                KEY_HALVES.pack, span.values(TASK_HIGH), span.values(TASK_LOW), strict=True
+            )
+        self._awaited_ends.update(dict.fromkeys(filter(self.awaited.__contains__, names)))
+
+    def take_ended(self) -> list[bytes | int]:
+        """Return and clear the items of `awaited` whose messages have ended in any queue."""
+        ended = list(self._awaited_ends)
+        self._awaited_ends.clear()
+        return ended
+
+    def take_cancelled(self) -> list[tuple[str, int]]:
+        """Return and clear `cancelled_later`."""
+        cancelled, self.cancelled_later = self.cancelled_later, []
+        return cancelled
+
+    # --- payloads ------------------------------------------------------------------------
+
+    def _unkept(self, sequences: Sequence[int]) -> list[int]:
+        """Return those sequence numbers whose payloads no record keeps."""
+        return [sequence for sequence in sequences if sequence not in self.records.kept]
+
     def _pinned_indexes(self) -> list[Pinned]:
         return [index for mark in self.marks.values() for index in mark.pinned]
 
     def _drop_unpinned(self, sequences: Sequence[int]) -> None:
-        """Forget the payloads of deleted rows, except those that a backup needs."""
+        """Forget the payloads of deleted rows, except those that a backup or a record needs."""
         if self.marks and sequences:
             oldest = max(self.payloads.spilled, min(sequences) - 1)
             pinned = sequences_after(oldest, self._pinned_indexes())
             sequences = [sequence for sequence in sequences if sequence not in pinned]
             self.effort += len(pinned)
-        self.payloads.drop(sequences)
+        self.payloads.drop(self._unkept(sequences))
 
     def _history_of(self, queue: Queue) -> History:
         """Return a queue's history for writing."""

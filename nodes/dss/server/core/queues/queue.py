@@ -23,6 +23,7 @@ from dss.server.core.queues.ready_clock import ReadyClock
 from dss.server.core.queues.records import BEHIND, Counters
 from dss.server.core.queues.refunds import Refunds
 from dss.server.core.queues.sizes import Totals
+from dss.server.core.queues.task_tables import TaskTables
 from dss.server.core.queues.timers import Timers
 from dss.server.core.queues.unique import UniqueIds
 
@@ -31,6 +32,7 @@ _NO_COUNTERS: Final = Counters()
 NO_MESSAGES: Final = MessageIndex("", _NO_TOTALS, None, track_arrival=False)
 NO_HISTORY: Final = History("", _NO_TOTALS)
 NO_KEYS: Final = KeyOrder(_NO_TOTALS)
+NO_TASK_TABLES: Final = TaskTables(_NO_TOTALS)
 _NO_DEDUP_IDS: Final = DedupIds(_NO_TOTALS)
 _NO_UNIQUE_IDS: Final = UniqueIds(_NO_TOTALS)
 _NO_REFUNDS: Final = Refunds(_NO_TOTALS)
@@ -55,6 +57,7 @@ class Queue:
             omit it, because it must not make the queue refuse a send.
         paused_until_ms: the end of a timed pause, or 0. A timer resets it.
         restores: the position that each recent restore has reached, oldest first (restores.py).
+        tasks: NO_TASK_TABLES until its first alias, tombstone or hold.
     """
 
     __slots__ = (
@@ -72,6 +75,7 @@ class Queue:
         "refunds",
         "restores",
         "settings",
+        "tasks",
         "unique_ids",
         "version",
     )  # fmt: skip
@@ -85,6 +89,7 @@ class Queue:
         self.dedup_ids, self.unique_ids = _NO_DEDUP_IDS, _NO_UNIQUE_IDS
         self.ready_clock, self.refunds = _NO_READY_CLOCK, _NO_REFUNDS
         self.paused_until_ms = 0
+        self.tasks = NO_TASK_TABLES
         self.flow: Flow | None = None
 
     def define(self, name: str, incarnation: int, version: int, settings: QueueSettings) -> None:
@@ -130,10 +135,10 @@ class Queue:
 
     @property
     def is_empty(self) -> bool:
-        """True if the queue has no message, dead letter, history, dedup id or state of a key."""
+        """True if the queue has no row, dedup id, or state of a key or a task."""
         fair = self.messages.fair
         has_keys = fair and (fair.buckets or fair.overrides)
-        return not (self.held or self.history or self.dedup_ids or has_keys)
+        return not (self.held or self.history or self.dedup_ids or has_keys or self.tasks.memory)
 
     @property
     def indexes(self) -> tuple[MessageIndex, ...]:
@@ -161,8 +166,9 @@ class Queue:
         indexes = self.messages.totals.memory + self.dead.totals.memory
         return indexes + sum([part.memory for part in self._tables()])
 
-    def _tables(self) -> list[DedupIds | UniqueIds | Refunds | KeyOrder | FairKeys]:
-        parts = (self.dedup_ids, self.unique_ids, self.refunds, self.keys, self.messages.fair)
+    def _tables(self) -> list[DedupIds | UniqueIds | Refunds | KeyOrder | FairKeys | TaskTables]:
+        fair = self.messages.fair
+        parts = (self.dedup_ids, self.unique_ids, self.refunds, self.keys, fair, self.tasks)
         return [part for part in parts if part is not None]
 
     def restore_keys(self) -> None:
@@ -182,6 +188,7 @@ class Queue:
         """Remove everything, and subtract it from the partition's totals."""
         for part in (self.messages, self.dead, *self._tables()) if self.is_allocated else ():
             part.clear()
+        self.tasks.clear()
         if self.history:
             self.history.clear()
 

@@ -58,7 +58,7 @@ class Receives(DeadLetters):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        if queue.settings.paused or queue.paused_until_ms:
+        if queue.settings.paused or queue.paused_until_ms or queue.tasks.holds:
             return 200, []
         until_ms = self._log_ms + (command.visibility_ms or queue.settings.visibility_ms)
         secret = command.secret if self.level >= PAYLOAD_FILES_LEVEL else 0

@@ -5,8 +5,10 @@ from typing import Final
 import msgspec
 
 from dss.base.slots import point
+from dss.base.task_ids import TaskKind
 from dss.server.core.queues.commands import DeadHeaders, Message
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.task_records import KEY_HALVES
 
 READY: Final = 0
 LEASED: Final = 1
@@ -31,6 +33,13 @@ FINAL_DELIVERY: Final = 2
 """A counted lease with `Extend.final_delivery`."""
 DRAINING: Final = 4
 """A bit that `Extend.draining` adds to the kind of a counted lease."""
+AT_MOST_ONCE: Final = 8
+"""A bit that `Start.at_most_once` adds to the kind of a counted lease."""
+UNCOUNTED_RECEIPT: Final = 2**63
+"""A bit of `Record.late_receipt`: the lease has expired without counting as an attempt."""
+WORKER_LOST_REASON: Final = (
+    "WorkerLostError: the worker was lost while it ran the task, which must not run twice"
+)
 
 NACKED: Final = 1
 EXPIRED: Final = 2
@@ -116,7 +125,7 @@ class Record(msgspec.Struct, gc=False):
     """A copy of one message's row in a `MessageIndex`. Changing the copy does not change the row.
 
     Times are on the leader's clock as recorded in the Raft log, and 0 means none. Each field up to
-    `outcome` is a column of blocks.py, so the order of the fields is part of the disk format.
+    `kind_number` is a column of blocks.py, so the order of the fields is part of the disk format.
     """
 
     sequence: int
@@ -164,13 +173,33 @@ class Record(msgspec.Struct, gc=False):
     may have crashed its consumer. They are counted from feature level 5.
     """
     started_at_ms: int = 0
-    """The Unix time at which the last attempt has started. Only a queue with a history sets it."""
+    """The Unix time at which the last attempt has started. It needs a task id or a history."""
     outcome: int = 0
     """How an entry of the history has ended (endings.py). A leased message has CANCELLED here if it
     must end with its lease.
     """
+    late_receipt: int = 0
+    """The receipt number of the last lease, if that has expired. It is void during the next lease.
+    Like `receipt_number`, it must never appear in a response.
+    """
+    task_high: int = 0
+    task_low: int = 0
+    """The halves of `task_key`."""
+    kind_number: int = 0
+    """The number of `kind` within its index, or 0 without a task id. The index sets it."""
     state: int = READY
     failure: Failure = NO_FAILURE
+    kind: TaskKind | None = None
+
+    @property
+    def task_key(self) -> bytes | None:
+        """The key of the message's task id, or None if it has none."""
+        return KEY_HALVES.pack(self.task_high, self.task_low) if self.kind else None
+
+    @property
+    def must_not_rerun(self) -> bool:
+        """True if the message is leased, and its consumer has started it with `at_most_once`."""
+        return self.state == LEASED and bool(self.lease_kind & AT_MOST_ONCE)
 
     @property
     def deliveries(self) -> int:

@@ -24,3 +24,5 @@ class FailureReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The id of the consumer's process."""
     exhausted: bool = False
     """True if the consumer rejects the message because it has used all of its attempts."""
+    exception: _Text = ""
+    """The dotted path of the error's class. It is ignored below feature level 8."""

@@ -1,4 +1,4 @@
-"""The command that adds a backup's messages, dead letters and history to a running queue.
+"""The command that adds a backup's messages, dead letters, history and records to a running queue.
 
 A restore numbers its messages, and sends them in that order. Each partition remembers the highest
 position that it has seen, and skips everything up to it. Unlike a `dedup_id`, that record does not
@@ -10,17 +10,23 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
+from msgspec.structs import replace
+
+from dss.base.levels import TASK_RECORDS_LEVEL
 from dss.server.core.machine import Result
-from dss.server.core.queues import blocks
+from dss.server.core.queues import blocks, task_records
 from dss.server.core.queues.commands import (
     Restore,
     Restored,
     RestoredEntry,
     RestoredMessage,
+    RestoredRecord,
+    RestoreRecords,
     encode_payloads,
 )
 from dss.server.core.queues.partition import ROW_EFFORT
 from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.record_store import RESTORED, class_of
 from dss.server.core.queues.records import (
     DEAD,
     ENDED,
@@ -34,6 +40,8 @@ from dss.server.core.queues.records import (
 )
 from dss.server.core.queues.sends import Sends
 from dss.server.core.queues.sizes import metadata_size
+from dss.server.core.queues.task_records import ALIAS, KEY_HALVES, TaskRecord
+from dss.server.core.queues.task_rows import task_of
 
 QUEUE_RESTORES_MAX: Final = 16
 """How many restores from different backups a queue remembers, so that they can be resumed. The
@@ -42,7 +50,7 @@ value is a replicated rule of feature level 6.
 
 
 class Restores(Sends):
-    """The handler for `Restore`."""
+    """The handlers for `Restore` and `RestoreRecords`."""
 
     def _restore(self, command: Restore) -> Result:
         queue = self._queues.get(command.queue)
@@ -56,18 +64,56 @@ class Restores(Sends):
             if item.position > position:
                 position = item.position
                 if not self._holds(queue, item):
-                    new.append(item)
+                    new.append(replace(item, report=self._storable(item.report)))
+        first = self._sequence + 1
         for state, items in groupby(new, _state):
             (self._add_messages if state == READY else self._add_settled)(queue, list(items))
-        if position:
-            queue.restores[command.id] = position
-            if len(queue.restores) > QUEUE_RESTORES_MAX:
-                del queue.restores[next(iter(queue.restores))]
+        for sequence, item in enumerate(new, first) if self.level >= TASK_RECORDS_LEVEL else ():
+            for key in () if isinstance(item, RestoredEntry) else item.aliases:
+                self._tasks_of(queue).add_alias(key, sequence)
+        _set_position(queue, command.id, position)
         self.effort += ROW_EFFORT * (len(command.messages) + len(history))
         ended = sum(isinstance(item, RestoredEntry) for item in new)
         return 200, Restored(
             len(new) - ended, position, len(queue.messages), len(queue.dead), ended
         )
+
+    def _restore_records(self, command: RestoreRecords) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None or queue.incarnation != command.incarnation:
+            return self._wrong_incarnation(command)
+        self._allocate(queue)
+        position = queue.restores.get(command.id, 0)
+        now_ms = self.unix_clock.unix_ms(self._log_ms)
+        added = 0
+        for item in command.records:
+            if item.position > position:
+                position = item.position
+                added += item.record.expires_at_ms > now_ms and self._add_record(
+                    queue, item, now_ms
+                )
+        _set_position(queue, command.id, position)
+        self.effort += ROW_EFFORT * len(command.records)
+        return 200, Restored(0, position, len(queue.messages), len(queue.dead), records_added=added)
+
+    def _add_record(self, queue: Queue, item: RestoredRecord, now_ms: int) -> bool:
+        """Add a backup's record. Return False if no lookup could find it."""
+        record = replace(item.record, payload_bytes=0, is_restored=True)
+        if not record.framework:
+            # Only its message id finds such a record. A later message must not get that id too.
+            if not 0 < record.sequence <= self._sequence or record.outcome == ALIAS:
+                return False
+        elif record.outcome != ALIAS:
+            self._sequence += 1
+            record = replace(record, sequence=self._sequence)
+            if item.message is not None:
+                size = len(item.message.body) + metadata_size(item.message)
+                record = replace(record, payload_bytes=size + blocks.ROW_OVERHEAD_BYTES)
+                self.payloads.add((self._sequence,), encode_payloads([item.message]))
+        elif len(record.survivor) != KEY_HALVES.size:
+            return False
+        self.records.add(queue.name, record, RESTORED + class_of(_result_ttl_ms(record)), now_ms)
+        return True
 
     def _holds(self, queue: Queue, item: RestoredMessage) -> bool:
         """Return True if the queue has the original message, or one with its unique id."""
@@ -126,12 +172,28 @@ class Restores(Sends):
             state=_state(item),
             failure=_failure(item),
         )
+        if self.level >= TASK_RECORDS_LEVEL and (task := task_of(item.message)) is not None:
+            key, record.kind = task
+            record.task_high, record.task_low = KEY_HALVES.unpack(key)
         if isinstance(item, RestoredEntry):
             record.outcome = item.outcome
             record.sent_ms = item.sent_at_ms
             record.started_at_ms = item.started_at_ms
             record.due_ms = item.ended_at_ms
         return record
+
+
+def _set_position(queue: Queue, restore_id: str, position: int) -> None:
+    if position:
+        queue.restores[restore_id] = position
+        if len(queue.restores) > QUEUE_RESTORES_MAX:
+            del queue.restores[next(iter(queue.restores))]
+
+
+def _result_ttl_ms(record: TaskRecord) -> int:
+    """Return the TTL from which a record has got its retention, or 0 if it may have had none."""
+    keep_ms = record.expires_at_ms - record.ended_at_ms
+    return keep_ms if record.result_ttl_ms or keep_ms > task_records.RETENTION_MS_MIN else 0
 
 
 def _state(item: RestoredMessage) -> int:

@@ -5,8 +5,9 @@ from itertools import islice, repeat
 from operator import attrgetter
 from typing import Final
 
-from dss.base.levels import PAYLOAD_FILES_LEVEL
+from dss.base.levels import PAYLOAD_FILES_LEVEL, TASK_RECORDS_LEVEL
 from dss.base.limits import DEDUP_IDS_MAX, PARTITION_BYTES_MAX, PARTITION_MESSAGES_MAX
+from dss.base.task_ids import RETRY_HEADER
 from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues import blocks, views
@@ -30,6 +31,7 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.endings import DELETED, Ending
 from dss.server.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.record_store import retention_ms
 from dss.server.core.queues.records import (
     DEAD_HEADERS,
     LEASED,
@@ -39,6 +41,8 @@ from dss.server.core.queues.records import (
     key_hash,
 )
 from dss.server.core.queues.sizes import metadata_size
+from dss.server.core.queues.task_records import KEY_HALVES
+from dss.server.core.queues.task_rows import task_of
 from dss.server.core.queues.timers import NEVER_MS
 from dss.server.core.queues.unique import unique_hash
 
@@ -55,6 +59,7 @@ _STATE_COLUMNS: Final = (
 )  # fmt: skip
 """The columns that determine a new row's state. The key matters only in an ordered queue."""
 _READY: Final = bytes((blocks.READY_CODE,))
+_NO_TASK_KEY: Final = bytes(KEY_HALVES.size)
 _delay_ms: Final = attrgetter("delay_ms")
 
 
@@ -70,6 +75,22 @@ def _option_columns(items: Sequence[MessageWithOptions]) -> _Columns:
     return {}
 
 
+def _task_columns(queue: Queue, messages: Sequence[Message]) -> _Columns:
+    """Return the keys and kinds of messages, or no columns if none of them has a task id."""
+    tasks = list(map(task_of, messages))
+    if not any(tasks):
+        return {}
+    kinds = dict.fromkeys([task[1] for task in tasks if task])
+    numbers = {kind: queue.messages.tasks.number_of(kind) for kind in kinds}
+    keys = b"".join([task[0] if task else _NO_TASK_KEY for task in tasks])
+    highs, lows = zip(*KEY_HALVES.iter_unpack(keys), strict=True)
+    return {
+        blocks.TASK_HIGH: highs,
+        blocks.TASK_LOW: lows,
+        blocks.KIND: [numbers[task[1]] if task else 0 for task in tasks],
+    }
+
+
 class Sends(Partition):
     """The handlers for send, withdraw and purge, including deduplication and capacity checks."""
 
@@ -83,6 +104,8 @@ class Sends(Partition):
             return self._partition_full()
         first = self._sequence + 1
         self._append(queue, messages, {blocks.NOT_BEFORE: list(map(_delay_ms, messages))})
+        if queue.tasks.tombstones:
+            self._apply_tombstones(queue, first, messages)
         return 200, Sent(first)
 
     def _send_with_options(self, command: SendWithOptions) -> Result:
@@ -115,8 +138,9 @@ class Sends(Partition):
             else:
                 duplicates.append(position)
             sequences.append(sequence)
+        first = self._sequence + 1
+        messages = [item.message for item in new]
         if new:
-            messages = [item.message for item in new]
             if not self._has_capacity(messages):
                 return self._partition_full()
             if new_ids and not self._has_dedup_capacity(len(new_ids)):
@@ -128,7 +152,40 @@ class Sends(Partition):
             queue.dedup_ids.add(zip(new_ids, new_ids.values(), repeat(self._log_ms)))
             self._schedule_ids(queue)
         queue.counters.duplicates += len(duplicates)
+        for position in duplicates if self.level >= TASK_RECORDS_LEVEL else ():
+            self._add_alias(queue, command.messages[position].message, sequences[position])
+        if queue.tasks.tombstones:
+            self._apply_tombstones(queue, first, messages)
         return 200, SentWithOptions(tuple(sequences), tuple(duplicates))
+
+    def _add_alias(self, queue: Queue, merged: Message, sequence: int) -> None:
+        """Let the task id of a merged send lead to the surviving message."""
+        if (task := task_of(merged)) is None:
+            return
+        key, kind = task
+        survivor = queue.messages.get(sequence) or queue.dead.get(sequence)
+        if survivor is None:
+            queue.tasks.remove_alias(key)
+            keep_ms = retention_ms(kind.result_ttl_ms)
+            self._record_alias(
+                queue, key, sequence, b"", self.unix_clock.unix_ms(self._log_ms) + keep_ms
+            )
+        elif survivor.task_key != key:
+            self._tasks_of(queue).add_alias(key, sequence)
+        self.effort += ROW_EFFORT
+
+    def _apply_tombstones(self, queue: Queue, first: int, messages: Sequence[Message]) -> None:
+        """Cancel the retries of cancelled tasks among new messages. Any other send is a new run."""
+        tombstones = queue.tasks.tombstones
+        for sequence, message in enumerate(messages, first):
+            task = task_of(message)
+            if task is None or (key := task[0]) not in tombstones:
+                continue
+            if RETRY_HEADER not in (message.headers or ()):
+                queue.tasks.remove_tombstone(key)
+            elif tombstones[key] > self._log_ms or self._has_marked_lease(queue, key):
+                self._end_cancelled(queue, queue.messages[sequence])
+                self.effort += ROW_EFFORT
 
     def _append(self, queue: Queue, messages: Sequence[Message], options: _Columns) -> None:
         """Add new messages to the queue.
@@ -161,6 +218,8 @@ class Sends(Partition):
             columns[blocks.KEY] = [key_hash(message.key) for message in messages]
         if has_headers or has_keys:
             columns[blocks.METADATA_SIZE] = list(map(metadata_size, messages))
+        if has_headers and self.level >= TASK_RECORDS_LEVEL:
+            columns |= _task_columns(queue, messages)
         queue.messages.append(self._initial_states(queue, columns), columns)
         if has_dead_headers:
             self._index_dead_headers(queue, sequences, messages)

@@ -7,6 +7,9 @@ that is cancelled while it is leased ends instead of being requeued.
 A partition cannot see whether a consumer has started a leased message: the message may be
 prefetched, or the response may have been lost. A consumer can therefore take a provisional lease,
 and report the start with `Extend.started`. If the lease expires before that, it is not an attempt.
+
+From feature level 8, a row remembers the receipt of an expired lease until its next delivery. An
+ack that states an outcome is accepted until then, because its consumer may only have stalled.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,18 +25,26 @@ from dss.base.levels import (
     PAYLOAD_FILES_LEVEL,
     PROVISIONAL_LEVEL,
     RETRY_REASONS_LEVEL,
+    TASK_RECORDS_LEVEL,
     UNIQUE_IDS_LEVEL,
 )
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
-from dss.server.core.queues.blocks import LEASE_KIND, OUTCOME, RECEIPT, SEQUENCE, STARTED_AT
+from dss.server.core.queues.blocks import (
+    LATE_RECEIPT,
+    LEASE_KIND,
+    RECEIPT,
+    SEQUENCE,
+    STARTED_AT,
+    TRIES,
+    UNCOUNTED,
+)
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
     BulkResult,
-    Cancel,
     Delivery,
     Expire,
     Extend,
@@ -44,18 +55,31 @@ from dss.server.core.queues.commands import (
     Release,
     SetClock,
     Settled,
-    Withdrawn,
+    Start,
+    Started,
+    TaskResult,
 )
 from dss.server.core.queues.dead_letters import DeadLetters
-from dss.server.core.queues.endings import CANCELLED, SKIPPED_EXPIRED, Ending
+from dss.server.core.queues.endings import (
+    ACKNOWLEDGED,
+    CANCELLED,
+    FAILED,
+    INTERRUPTED,
+    SKIPPED_EXPIRED,
+    STARTED,
+    Ending,
+)
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.index import Span
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receipts import ReceiptRange
 from dss.server.core.queues.records import (
+    AT_MOST_ONCE,
     BEHIND,
     COUNTED,
+    DEAD,
+    DEAD_HEADERS,
     DELAYED,
     DRAINING,
     EXPIRED,
@@ -64,6 +88,9 @@ from dss.server.core.queues.records import (
     NACKED,
     PROVISIONAL,
     REJECTED,
+    UNCOUNTED_RECEIPT,
+    WORKER_LOST_REASON,
+    Failure,
     Record,
 )
 from dss.server.core.queues.reports import FailureReport
@@ -111,25 +138,37 @@ class Settlements(DeadLetters):
         if queue is None:
             return unknown_queue(command.queue)
         ending = (None if isinstance(command, AckRanges) else command.ending) or _NO_OUTCOME
+        if ending.report is not None and ending.report.exception:
+            ending = replace(ending, report=self._storable(ending.report))
+        results: Sequence[TaskResult | None] = getattr(command, "results", ())
         has_started = ending.outcome != SKIPPED_EXPIRED
         if isinstance(command, Ack) and command.unstarted:
             has_started = False
             if queue.flow is not None:
                 self._refund(queue, self._leased_records(queue, command.deliveries)[0])
-        if queue.settings.fair and self._ack_scattered(queue, command, ending):
+        is_discounted = not has_started and self.level >= TASK_RECORDS_LEVEL
+        if (
+            queue.settings.fair
+            and not is_discounted
+            and self._ack_scattered(queue, command, ending, results)
+        ):
             return DONE
         stale = []
         position = 0
         for first, numbers in _ranges(command):
             while numbers:
                 span = _leased_span(queue, first, numbers)
-                if span is None:
-                    stale.append(position)
-                else:
-                    if has_started and queue.settings.history_ms:
-                        self._record_starts(span)
-                    self._end(queue, span, ending)
                 done = 1 if span is None else span.end - span.start
+                own = results[position : position + done]
+                if span is None:
+                    if not self._ack_late(queue, (first, numbers[0]), ending, own, has_started):
+                        stale.append(position)
+                else:
+                    if is_discounted:
+                        _discount_attempts(span)
+                    elif has_started and queue.settings.history_ms:
+                        self._record_starts(span)
+                    self._end(queue, span, ending, own)
                 del numbers[:done]
                 first += done
                 position += done
@@ -137,24 +176,122 @@ class Settlements(DeadLetters):
         queue.counters.acked += position - len(stale)
         return (200, Settled(tuple(stale))) if stale else DONE
 
-    def _ack_scattered(self, queue: Queue, command: AnyAck, ending: Ending) -> bool:
+    def _ack_scattered(
+        self, queue: Queue, command: AnyAck, ending: Ending, results: Sequence[TaskResult | None]
+    ) -> bool:
         """Try to acknowledge a fair queue's deliveries at once, because they seldom form ranges."""
         assert isinstance(queue.messages, FairIndex)
         if queue.settings.ordered or queue.settings.history_ms or not isinstance(command, Ack):
             return False
         if self.marks:  # Only `_end` pins messages for a backup.
             return False
-        if (removed := queue.messages.remove_leased(command.deliveries)) is None:
+        by_sequence = {
+            one[0]: result for one, result in zip(command.deliveries, results, strict=False)
+        }
+
+        def end_row(span: Span) -> None:
+            sequences = span.values(SEQUENCE)
+            self._write_records(
+                queue, queue.messages, span, ending, [by_sequence.get(sequences[0])]
+            )
+            self._note_ends(queue, queue.messages, span, sequences, ending.outcome, self._log_ms)
+
+        has_tasks = results or queue.messages.tasks.count or queue.tasks.memory or self.awaited
+        is_plain = not has_tasks and ending.outcome != INTERRUPTED
+        removed = queue.messages.remove_leased(command.deliveries, None if is_plain else end_row)
+        if removed is None:
             return False
-        self.payloads.drop(removed)
-        self.recent_endings.add(
-            queue.name, queue.incarnation, removed, ending.outcome, self._log_ms
-        )
+        self.payloads.drop(self._unkept(removed) if self.records.kept else removed)
+        if is_plain:
+            self.recent_endings.add(
+                queue.name, queue.incarnation, removed, ending.outcome, self._log_ms
+            )
         if queue.refunds.leases:
             queue.refunds.forget(removed)
         self._became_ready[queue.name] = None
         self.effort += ROW_EFFORT * len(removed)
         queue.counters.acked += len(removed)
+        return True
+
+    def _expired_delivery(self, queue: Queue, delivery: Delivery) -> tuple[Queue, Record] | None:
+        """Return the row of a delivery whose lease has expired, and the queue that has it now.
+
+        Return None if the message has been delivered or redriven since.
+        """
+        sequence, number = delivery
+        holder = queue
+        record = queue.messages.get(sequence) or queue.dead.get(sequence)
+        if record is None:
+            holder = self._queues.get(queue.settings.dead_letter_queue or "") or queue
+            record = holder.messages.get(sequence)
+            if record is None or not record.failure.moved or record.failure.origin[0] != queue.name:
+                return None
+        if (
+            record.state == LEASED
+            or not number
+            or record.late_receipt & ~UNCOUNTED_RECEIPT != number
+        ):
+            return None
+        return holder, record
+
+    def _ack_late(
+        self,
+        queue: Queue,
+        delivery: Delivery,
+        ending: Ending,
+        results: Sequence[TaskResult | None],
+        has_started: bool,
+    ) -> bool:
+        """End a message whose lease has expired. Return False if the delivery is stale."""
+        if ending.outcome in (ACKNOWLEDGED, STARTED):
+            return False
+        if (found := self._expired_delivery(queue, delivery)) is None:
+            return False
+        holder, record = found
+        index = holder.dead if record.state == DEAD else holder.messages
+        is_counted = not record.late_receipt & UNCOUNTED_RECEIPT
+        if holder is not queue:  # The move has reset the attempt count.
+            record.discount_tries(-min(record.uncounted, _tries_before_move(record.failure)))
+        if has_started and not is_counted:
+            record.discount_tries(-1)
+            index.set_column(record.sequence, STARTED_AT, self.unix_clock.unix_ms(self._log_ms))
+        elif is_counted and not has_started and record.tries:
+            record.discount_tries(1)
+        index.set_column(record.sequence, TRIES, record.tries)
+        index.set_column(record.sequence, UNCOUNTED, record.uncounted)
+        if record.failure.reason == WORKER_LOST_REASON:
+            index.set_failure(record.sequence, replace(record.failure, cause=0, reason=""))
+        span = index.row(record.sequence)
+        self._write_records(queue, index, span, ending, results)
+        if holder is not queue:
+            self._note_ends(queue, index, span, (record.sequence,), ending.outcome, self._log_ms)
+        self._retire(holder, index, span, ending, self._log_ms)
+        if record.state == DEAD:
+            index.remove(span)
+        else:
+            self._dequeue(holder, span)
+        return True
+
+    def _reject_late(
+        self,
+        queue: Queue,
+        delivery: Delivery,
+        command: Reject,
+        results: Sequence[TaskResult | None],
+    ) -> bool:
+        """Replace WORKER_LOST_REASON with the task's own error. Return False if it is stale."""
+        found = self._expired_delivery(queue, delivery)
+        if found is None or found[1].state != DEAD or found[1].failure.reason != WORKER_LOST_REASON:
+            return False
+        record = found[1]
+        death = replace(
+            record.failure, cause=REJECTED, reason=command.reason, report=command.report
+        )
+        queue.dead.set_failure(record.sequence, death)
+        queue.dead.set_column(record.sequence, LATE_RECEIPT, 0)
+        span = queue.dead.row(record.sequence)
+        self._write_records(queue, queue.dead, span, Ending(FAILED), results, death)
+        self._wake(span)
         return True
 
     def _record_starts(self, span: Span) -> None:
@@ -170,8 +307,8 @@ class Settlements(DeadLetters):
             span.block.assign(STARTED_AT, span.start, starts)
 
     def _record_start(self, queue: Queue, record: Record) -> None:
-        """Do as `_record_starts` for one message, if its queue has a history."""
-        if record.lease_kind == PROVISIONAL and queue.settings.history_ms:
+        """Do as `_record_starts` for one message, if it has a task id or a history."""
+        if record.lease_kind == PROVISIONAL and (queue.settings.history_ms or record.kind):
             record.started_at_ms = self.unix_clock.unix_ms(self._log_ms)
             queue.messages.set_column(record.sequence, STARTED_AT, record.started_at_ms)
 
@@ -190,6 +327,7 @@ class Settlements(DeadLetters):
             if record is None or record.state != LEASED or record.receipt_number != number:
                 stale.append(position)
             else:
+                record.late_receipt = 0  # It belongs to an earlier delivery.
                 leased[sequence] = record
         self.effort += ROW_EFFORT * len(deliveries)
         return list(leased.values()), tuple(stale)
@@ -219,7 +357,7 @@ class Settlements(DeadLetters):
         for record in leased:
             record.interruptions = 0
             self._record_start(queue, record)
-            self._requeue(queue, record, command.delay_ms, NACKED, reason, report)
+            self._requeue(queue, record, command.delay_ms, NACKED, reason, self._storable(report))
         return 200, Settled(stale)
 
     def _reject(self, command: Reject) -> Result:
@@ -230,11 +368,23 @@ class Settlements(DeadLetters):
         queue.counters.rejected += len(leased)
         if command.unstarted:
             self._refund(queue, leased)
-        for record in leased:
+        results: Sequence[TaskResult | None] = getattr(command, "results", ())
+        report = self._storable(command.report)
+        current = sorted(set(range(len(command.deliveries))).difference(stale))
+        for position, record in zip(current, leased, strict=True):
             if not command.unstarted:
                 self._record_start(queue, record)
-            self._dead_letter(queue, record, REJECTED, command.reason, command.report)
-        return 200, Settled(stale)
+            elif self.level >= TASK_RECORDS_LEVEL:
+                record.discount_tries(1)
+            own = results[position : position + 1]
+            self._dead_letter(queue, record, REJECTED, command.reason, report, own)
+        refused = [
+            at
+            for at in stale
+            if not self._reject_late(queue, command.deliveries[at], command, results[at : at + 1])
+        ]
+        queue.counters.rejected += len(stale) - len(refused)
+        return 200, Settled(tuple(refused))
 
     def _release(self, command: Release) -> Result:
         queue = self._queues.get(command.queue)
@@ -245,6 +395,11 @@ class Settlements(DeadLetters):
         if command.unstarted and not (command.interrupted or command.snoozed):
             self._refund(queue, leased)
         for record in leased:
+            if command.snoozed or (command.unstarted and not command.interrupted):
+                record.lease_kind &= ~AT_MOST_ONCE  # The consumer knows that it may run again.
+            if record.must_not_rerun:
+                self._requeue(queue, record, 0, EXPIRED, "")
+                continue
             if self.level >= KEY_CONTROL_LEVEL:
                 if command.snoozed:
                     record.interruptions = 0
@@ -263,38 +418,40 @@ class Settlements(DeadLetters):
         if queue is None:
             return unknown_queue(command.queue)
         leased, stale = self._leased_records(queue, command.deliveries)
-        draining = command.draining and self.level >= KEY_CONTROL_LEVEL
         for record in leased:
-            record.due_ms = self._log_ms + command.visibility_ms
-            if (command.started or draining) and record.lease_kind == PROVISIONAL:
-                self._record_start(queue, record)
-                record.lease_kind = FINAL_DELIVERY if command.final_delivery else COUNTED
-            if draining:
-                record.lease_kind |= DRAINING
-            queue.messages.update(record)
+            self._extend_lease(queue, record, command, started=command.started)
         return 200, Settled(stale)
 
-    def _cancel(self, command: Cancel) -> Result:
+    def _extend_lease(
+        self, queue: Queue, record: Record, command: Extend, *, started: bool
+    ) -> None:
+        draining = command.draining and self.level >= KEY_CONTROL_LEVEL
+        record.due_ms = self._log_ms + command.visibility_ms
+        if (started or draining) and record.lease_kind == PROVISIONAL:
+            self._record_start(queue, record)
+            record.lease_kind = FINAL_DELIVERY if command.final_delivery else COUNTED
+        if draining:
+            record.lease_kind |= DRAINING
+        if isinstance(command, Start) and command.at_most_once:
+            record.lease_kind |= AT_MOST_ONCE
+        queue.messages.update(record)
+
+    def _start(self, command: Start) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        self.effort += ROW_EFFORT
-        record = queue.messages.get(command.sequence)
-        if record is None:
-            return 200, Withdrawn(missing=(0,))
-        if record.state != LEASED:
-            self._end_cancelled(queue, record)
-            return 200, Withdrawn()
-        if command.leased:
-            queue.messages.set_column(record.sequence, OUTCOME, CANCELLED)
-            self._cancelling[record.sequence] = queue.name
-        return 200, Withdrawn(leased=(0,))
-
-    def _end_cancelled(
-        self, queue: Queue, record: Record, reason: str = "", report: FailureReport | None = None
-    ) -> None:
-        queue.counters.withdrawn += 1
-        self._end(queue, queue.messages.row(record.sequence), Ending(CANCELLED, reason, report))
+        leased, stale = self._leased_records(queue, command.deliveries)
+        current = sorted(set(range(len(command.deliveries))).difference(stale))
+        cancelled = []
+        for position, record in zip(current, leased, strict=True):
+            if command.before_start and record.outcome == CANCELLED:
+                self._refund(queue, [record])
+                record.discount_tries(1)
+                self._redeliver(queue, record, 0)
+                cancelled.append(position)
+            else:
+                self._extend_lease(queue, record, command, started=True)
+        return 200, Started(tuple(sorted([*stale, *cancelled])), tuple(cancelled))
 
     def _promote(self, command: Promote) -> Result:
         queue = self._queues.get(command.queue)
@@ -389,7 +546,10 @@ class Settlements(DeadLetters):
 
     def _expire_lease(self, queue: Queue, record: Record) -> None:
         queue.counters.expired += 1
-        if record.lease_kind == PROVISIONAL and record.lost_leases < LOST_LEASES_MAX:
+        is_counted = record.lease_kind != PROVISIONAL or record.lost_leases >= LOST_LEASES_MAX
+        if self.level >= TASK_RECORDS_LEVEL:
+            record.late_receipt = record.receipt_number | (0 if is_counted else UNCOUNTED_RECEIPT)
+        if not is_counted:
             record.lost_leases += 1
             record.discount_tries(1)
             self._redeliver(queue, record, 0)
@@ -414,6 +574,11 @@ class Settlements(DeadLetters):
         """Requeue a message, or dead-letter it if it has used all its delivery attempts."""
         if record.outcome == CANCELLED:
             self._end_cancelled(queue, record, reason, report)
+            return
+        if record.must_not_rerun:
+            # The consumers of a dead-letter queue would run the task.
+            reason = reason or WORKER_LOST_REASON
+            self._dead_letter(queue, record, cause, reason, report, may_move=False)
             return
         if record.tries == queue.settings.max_deliveries and record.lease_kind & FINAL_DELIVERY:
             delay_ms = 0
@@ -447,6 +612,7 @@ class Settlements(DeadLetters):
             queue.messages.update(record)  # The history copies the row, with its attempt count.
             self._end_cancelled(queue, record)
             return
+        assert not record.must_not_rerun, record
         if record.sequence in queue.refunds.leases:
             queue.refunds.pop(record.sequence)
         if delay_ms:
@@ -464,6 +630,20 @@ class Settlements(DeadLetters):
                 self._unblock(queue, queue.messages[following])
         else:
             queue.messages.update(record)
+
+
+def _discount_attempts(span: Span) -> None:
+    """Record that the consumer has not started these leased messages."""
+    span.block.assign(TRIES, span.start, [tries - 1 for tries in span.values(TRIES)])
+    span.block.assign(UNCOUNTED, span.start, [count + 1 for count in span.values(UNCOUNTED)])
+    if span.has(LEASE_KIND):
+        span.block.fill(LEASE_KIND, span.start, span.end, COUNTED)
+
+
+def _tries_before_move(failure: Failure) -> int:
+    """Return the attempts of a message before it was moved to a dead-letter queue."""
+    text = dict(failure.headers or ()).get(DEAD_HEADERS[-1], "")
+    return int(text) if text.isascii() and text.isdecimal() else 0
 
 
 def _ranges(command: AnyAck) -> Iterator[_Range]:

@@ -41,6 +41,24 @@ OPTION_BYTES: Final = 12
 """The extra memory per row for each optional column in use, such as keys or TTLs."""
 SNAPSHOT_ROW_BYTES: Final = 8
 """The size of a compressed row in a snapshot."""
+TASK_ROW_BYTES: Final = 29
+"""The extra memory of a row with a task id: its key, its kind and its entry in the hash table."""
+TASK_SNAPSHOT_BYTES: Final = 20
+"""The same in an installed snapshot, whose rows are compressed."""
+TASK_BUCKET_BYTES: Final = 160
+"""The memory of a bucket of that hash table, apart from its entries."""
+KIND_BYTES: Final = 512
+"""The memory of a distinct kind of task in an index, apart from its name."""
+ALIAS_BYTES: Final = 224
+"""The memory of a merged send's alias. A message with aliases takes twice as much in addition."""
+TOMBSTONE_BYTES: Final = 192
+HOLD_BYTES: Final = 192
+SERIES_BYTES: Final = 1_024
+"""The memory of a queue's ended records of one class, apart from its pages."""
+GROUP_BYTES: Final = 512
+"""The memory of a `PageGroup` apart from its bytes, with its share of the payload files."""
+FILE_PAGE_BYTES: Final = 17
+"""The memory of a page of ended records in the table of its payload file."""
 ARRIVAL_BYTES: Final = 112
 """The extra memory per row below feature level 4, which needs the order of arrival."""
 KEY_BYTES: Final = 176
@@ -92,6 +110,13 @@ class Totals(msgspec.Struct, gc=False):
     dedup_ids: int = 0
     overhead: int = 0
     """The sum of `Queue.overhead`, which is not part of `memory`."""
+    tasks: int = 0
+    """The part of `messages` that has a task id."""
+
+
+def open_records_memory(count: int, size: int) -> int:
+    """Estimate the memory of encoded records. The encoder allocates up to twice their size."""
+    return count * _STRING_BYTES + 2 * size
 
 
 def shrunk[Table: dict[Any, Any]](table: Table) -> Table:

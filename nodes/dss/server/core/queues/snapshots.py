@@ -15,7 +15,7 @@ from dss.base.limits import MIB
 from dss.server.common.internal_limits import SNAPSHOT_PIECE_ROWS
 from dss.server.core.machine import SnapshotData, array_header, check_snapshot_level
 from dss.server.core.payloads import PayloadBuffer, Payloads
-from dss.server.core.queues import legacy_snapshots
+from dss.server.core.queues import legacy_snapshots, task_snapshots
 from dss.server.core.queues.blocks import (
     METADATA_SIZE,
     ROW_OVERHEAD_BYTES,
@@ -30,10 +30,12 @@ from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.marks import Mark
 from dss.server.core.queues.overrides import SavedOverride
 from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.record_store import RecordStore
 from dss.server.core.queues.records import Counters, Failure
 from dss.server.core.queues.refunds import SavedCredit
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.sizes import Totals
+from dss.server.core.queues.task_snapshots import RecordPayloads, TasksState
 from dss.server.core.queues.turns import SavedTurn, Turns
 from dss.server.core.queues.unix_clock import Offsets
 
@@ -57,6 +59,8 @@ class IndexState(msgspec.Struct, frozen=True, array_like=True):
     failures: list[msgspec.Raw]
     """Each item is an encoded `_SavedFailure`."""
     blocks: list[PackedBlock]
+    kinds: list[tuple[int, str, int]] = []
+    """See `TaskRows.save`. Omitted if no row has a task id."""
 
 
 class FlowState(msgspec.Struct, frozen=True, array_like=True):
@@ -115,6 +119,7 @@ class MarkState(msgspec.Struct, frozen=True, array_like=True):
     began_ms: int
     until_ms: int
     through: int
+    before_seal: int
     pinned: list[tuple[Configure, IndexState]]
 
 
@@ -138,6 +143,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """See `UnixClock`. Omitted below feature level 7."""
     marks: list[MarkState] = []
     """Omitted if no backup is running."""
+    tasks: TasksState | None = None
+    """Omitted until the partition's first ended record, alias, tombstone or hold."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -160,17 +167,20 @@ def state_pieces(
     drops: tuple[int, int],
     clock_offsets: Offsets,
     marks: Mapping[str, Mark],
+    records: RecordStore,
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
     check_snapshot_level(level)
     # Read the buffer's state now: a spill may end while the thread runs.
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
     tail = [msgspec.msgpack.encode(wall_clock)]
-    tail += [msgspec.msgpack.encode(drops)] if any(drops) or clock_offsets or marks else []
-    tail += [msgspec.msgpack.encode(clock_offsets)] if clock_offsets or marks else []
+    has_tasks = task_snapshots.is_needed(records, queues)
+    last_fields = 2 if has_tasks else int(bool(marks))
+    tail += [msgspec.msgpack.encode(drops)] if any(drops) or clock_offsets or last_fields else []
+    tail += [msgspec.msgpack.encode(clock_offsets)] if clock_offsets or last_fields else []
 
     def pieces() -> Iterator[bytes]:
-        yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail) + bool(marks))
+        yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail) + last_fields)
         yield array_header(len(queues))
         for queue in queues:
             head = (queue.name, queue.incarnation, queue.version, queue.settings, queue.counters)
@@ -192,8 +202,10 @@ def state_pieces(
                 yield from _index_pieces(queue.history)
         yield from buffered
         yield from tail
-        if marks:
+        if last_fields:
             yield from _mark_pieces(marks)
+        if has_tasks:
+            yield from task_snapshots.pieces(records, queues)
 
     return pieces()
 
@@ -220,7 +232,7 @@ def array_pieces(
 def _mark_pieces(marks: Mapping[str, Mark]) -> Iterator[bytes]:
     yield array_header(len(marks))
     for backup, mark in marks.items():
-        yield begin_array((backup, mark.began_ms, mark.until_ms, mark.through), 1)
+        yield begin_array((backup, mark.began_ms, mark.until_ms, mark.through, mark.before_seal), 1)
         yield array_header(len(mark.pinned))
         for index in mark.pinned:
             yield begin_array((index.definition,), 1)
@@ -258,9 +270,11 @@ def _flow_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
 
 
 def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
-    yield array_header(2)
+    yield array_header(3 if index.tasks.count else 2)
     yield from array_pieces(len(index.failures), _saved_failures(index))
     yield from array_pieces(len(index.blocks), (_fields(block.pack()) for block in index.blocks))
+    if index.tasks.count:
+        yield from array_pieces(len(index.tasks.kinds), index.tasks.save())
 
 
 def _saved_failures(index: MessageIndex) -> Iterator[tuple[object, ...]]:
@@ -324,6 +338,7 @@ def load_index(index: MessageIndex, saved: IndexState) -> None:
             reports.append(one.report)
         report = reports[one.report] if isinstance(one.report, int) else one.report
         index.failures.add(msgspec.structs.replace(one.failure, report=report), 1, one.messages)
+    index.tasks.load(saved.kinds)
     for block in saved.blocks:
         index.load(block)
 
@@ -347,7 +362,10 @@ def load_marks(state: PartitionState, totals: Totals) -> dict[str, Mark]:
     marks = {}
     for saved in state.marks:
         mark = marks[saved.backup] = Mark(totals, saved.began_ms, saved.until_ms, saved.through)
-        for definition, rows in saved.pinned:
+        for definition, rows in saved.pinned[: saved.before_seal]:
+            load_index(mark.add_index(definition), rows)
+        mark.seal(saved.through)
+        for definition, rows in saved.pinned[saved.before_seal :]:
             load_index(mark.add_index(definition), rows)
     return marks
 
@@ -357,13 +375,16 @@ def load_payloads(state: PartitionState) -> Payloads:
 
 
 class LiveBlocks:
-    """The messages of a snapshot whose payloads are in files. Implements `LivePayloads`.
+    """The payloads of a snapshot that are in files. Implements `LivePayloads`.
 
-    A message that a backup has pinned counts twice if it is also in a history, or pinned again.
+    A payload counts once for each row and each record that needs it.
     """
 
-    def __init__(self, through: int, blocks: Iterable[PackedBlock]) -> None:
+    def __init__(
+        self, through: int, blocks: Iterable[PackedBlock], records: Iterable[RecordPayloads] = ()
+    ) -> None:
         self.through = through
+        self._records = list(records)
         self._blocks = [block for block in blocks if block.first <= through]
 
     @classmethod
@@ -374,7 +395,8 @@ class LiveBlocks:
         parts = ((queue.messages, queue.dead, queue.history) for queue in state.queues)
         pinned = (rows for mark in state.marks for _, rows in mark.pinned)
         indexes = filter(None, chain(*parts, pinned))
-        return cls(state.spilled, (block for index in indexes for block in index.blocks))
+        records = task_snapshots.saved_payloads(state.tasks) if state.tasks else ()
+        return cls(state.spilled, (block for index in indexes for block in index.blocks), records)
 
     def sequences(self, after: int, through: int) -> list[int]:
         through = min(through, self.through)
@@ -383,7 +405,10 @@ class LiveBlocks:
             if block.last > after and block.first <= through:
                 column = block.unpack()[SEQUENCE]
                 found += column[bisect_right(column, after) : bisect_right(column, through)]
-        return sorted(found)
+        for part in self._records:
+            if part.may_overlap(after, through):
+                found += [sequence for sequence, _ in part.sizes() if after < sequence <= through]
+        return sorted(set(found)) if self._records else sorted(found)
 
     def usage(self, bounds: Sequence[int]) -> list[tuple[int, int]]:
         bounds = [min(bound, self.through) for bound in bounds]
@@ -392,6 +417,10 @@ class LiveBlocks:
             for number, count, size in _split(block, bounds):
                 counts[number] += count
                 sizes[number] += size + count * ROW_OVERHEAD_BYTES
+        for sequence, size in chain.from_iterable(part.sizes() for part in self._records):
+            if (number := bisect_left(bounds, sequence)) < len(bounds):
+                counts[number] += 1
+                sizes[number] += size
         return list(zip(counts, sizes, strict=True))
 
 

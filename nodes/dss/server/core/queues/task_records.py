@@ -1,7 +1,7 @@
 """The record of an ended task, and the encoding of a page of them. See docs/internals/tasks.md."""
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Final
 
 import msgspec
@@ -31,7 +31,10 @@ class RecordHead(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sequence: _Number
     """The message's sequence number. In an alias, that of the surviving message."""
     framework: Annotated[str, msgspec.Meta(max_length=16)]
-    """The framework of the task's kind, or "" if the message had no task id, and so has no key."""
+    """The framework of the task's kind, or "" if the message had no task id, and so has no key.
+
+    An alias has "alias".
+    """
     outcome: Annotated[int, msgspec.Meta(ge=ALIAS, le=MOVED)]
     """A code of endings.py."""
     expires_at_ms: _Number
@@ -95,12 +98,10 @@ decode_page: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 """A page is an array of byte strings, so that a lookup decodes only the records that may match."""
 
 
-def records_in(page: Sequence[bytes], wanted: bytes | int) -> list[TaskRecord]:
-    """Return the records of a key, or the endings of a sequence number, in the page's order."""
-    if isinstance(wanted, int):
-        needle = encode(wanted)
-        found = [decode_record(encoded) for encoded in page if needle in encoded]
-        return [record for record in found if record.sequence == wanted and record.outcome != ALIAS]
-    needle = b"".join(map(encode, KEY_HALVES.unpack(wanted)))
-    found = [decode_record(encoded) for encoded in page if encoded.startswith(needle, 3)]
-    return [record for record in found if record.framework]
+def records_in(page: Sequence[bytes], wanted: bytes | int) -> Iterator[TaskRecord]:
+    """Yield the records of a key, or the endings of a sequence number, newest first."""
+    numbers = (wanted,) if isinstance(wanted, int) else KEY_HALVES.unpack(wanted)
+    needle = b"".join(map(encode, numbers))
+    for record in map(decode_record, [encoded for encoded in reversed(page) if needle in encoded]):
+        if record.key == wanted or (record.sequence == wanted and record.outcome != ALIAS):
+            yield record

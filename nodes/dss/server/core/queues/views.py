@@ -16,14 +16,15 @@ STATES: Final = (*HELD, "dead")
 
 def ready(queue: Queue, now_ms: int) -> int:
     """Return the number of messages that can be received, which is 0 while the queue is paused."""
-    if queue.settings.paused or queue.paused_until_ms:
+    if queue.settings.paused or queue.paused_until_ms or queue.tasks.holds:
         return 0
     return queue.messages.ready if queue.flow is None else queue.flow.deliverable(now_ms)
 
 
 def throttled(queue: Queue, now_ms: int) -> int:
     """Return the number of ready messages that limits or timed pauses hold back."""
-    if (queue.flow is None and not queue.paused_until_ms) or queue.settings.paused:
+    is_stopped = queue.paused_until_ms or queue.tasks.holds
+    if (queue.flow is None and not is_stopped) or queue.settings.paused:
         return 0
     return queue.messages.ready - ready(queue, now_ms)
 

@@ -40,7 +40,7 @@ def find_message(machine: QueueMachine, queue: Queue, sequence: int) -> tuple[Qu
     for index in queue.indexes:
         if (record := index.get(sequence)) is not None:
             return queue, record
-    if (target := _dead_letter_queue(machine, queue)) is not None:
+    if (target := dead_letter_queue(machine, queue)) is not None:
         for index in target.indexes:
             record = index.get(sequence)
             if record and record.failure.moved and record.failure.origin[0] == queue.name:
@@ -68,7 +68,7 @@ def task_sources(
         log_times = machine.unix_clock.log_ms(since_ms), machine.unix_clock.log_ms(until_ms)
         between = (DUE, *log_times) if has_times else None
         sources.append((queue.dead, replace(wanted, between=between)))
-        target = _dead_letter_queue(machine, queue)
+        target = dead_letter_queue(machine, queue)
         if target is not None and target.messages.failures.origins:
             # A moved message has no time of failure.
             between = (SENT, *log_times) if has_times else None
@@ -82,6 +82,6 @@ def task_sources(
     return sources
 
 
-def _dead_letter_queue(machine: QueueMachine, queue: Queue) -> Queue | None:
+def dead_letter_queue(machine: QueueMachine, queue: Queue) -> Queue | None:
     target = machine.queue(queue.settings.dead_letter_queue or "")
     return None if target is queue else target
