@@ -9,7 +9,7 @@
 * `input.py`, `stdin.py`, `documents.py`: turn arguments and standard input into message bodies.
 * `admin.py`, `peek.py`: inspect, search and clean up queues.
 * `keys.py`: pauses a queue, and controls one of its keys.
-* `tasks.py`, `activity.py`: waiting tasks and schedules; workers and their tasks.
+* `tasks.py`, `activity.py`: delayed tasks and schedules; workers and their tasks.
 
 `dss task` and `dss worker`:
 
@@ -22,6 +22,6 @@
 Shared:
 
 * `nodes.py`: the HTTP client.
-* `notifications.py`: notifies the callers of a cancelled task.
+* `task_cancel.py`: `dss task cancel`, `dss queue cancel` and `dss queue interrupt`.
 * `states.py`, `rates.py`, `times.py`: the text forms of states, rate limits and times.
 """

@@ -2,27 +2,17 @@
 
 import argparse
 import sys
-import time
-from typing import Any, Final
+from typing import Any
 
-from dss.base.errors import EXIT_FAILED
-from dss.cli.common.http import CliError, query
+from dss.cli.common.http import query
 from dss.cli.common.output import GOOD, PENDING, Output, Styled, duration, escape_controls
-from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient
 from dss.cli.queues.peek import Item
 
-REPORT_S: Final = 3.0
-"""How long a worker may need to report a task's start: two heartbeats, and some delay."""
-POLL_S: Final = 0.1
-
-
-def _request(client: QueueClient, queue: str | None, listing: str) -> dict[str, Any]:
-    return dict(client.request("GET", "", f":{listing}{query(queue=queue)}").json())
-
 
 def _read(args: argparse.Namespace, listing: str) -> dict[str, Any]:
-    found = _request(QueueClient(args), args.queue, listing)
+    path = f":{listing}{query(queue=args.queue)}"
+    found: dict[str, Any] = QueueClient(args).request("GET", "", path).json()
     _warn_of_omissions(found)
     return found
 
@@ -88,46 +78,4 @@ def finished(args: argparse.Namespace) -> int:
             output.show(None, "")
         columns = ("ended", "queue", "task", "id", "worker", "took", "outcome", "reason")
         output.table(None, columns, recent, "")
-    return 0
-
-
-def find_running(args: argparse.Namespace) -> list[Item]:
-    """Return the running attempts that have the given id. Wait for the report of a recent start."""
-    client, deadline_s = QueueClient(args), time.monotonic() + REPORT_S
-    while True:
-        is_last = time.monotonic() >= deadline_s
-        found = _request(client, args.queue, "running")
-        tasks = [
-            one
-            for one in found["items"]
-            if (args.by != "task" and one["id"] == args.id)
-            or (args.by != "message" and one.get("task_id", one["id"]) == args.id)
-        ]
-        if tasks or is_last:
-            _warn_of_omissions(found)
-            return tasks
-        time.sleep(POLL_S)
-
-
-def interrupt(args: argparse.Namespace) -> int:
-    """Cancel the running attempt of a task."""
-    tasks = find_running(args)
-    if not tasks:
-        raise CliError(
-            f"no worker reports a running task with the id {args.id}. To cancel a waiting task: "
-            f"{command(args, 'queue', 'cancel', args.queue, args.id)}",
-            EXIT_FAILED,
-            "not_running",
-        )
-    if len(ids := sorted({one["id"] for one in tasks})) > 1:
-        raise CliError(
-            f"nothing was cancelled: {args.id} matches the messages {', '.join(ids[:10])}. "
-            "Name one of them, and add --by message",
-            EXIT_FAILED,
-            "ambiguous_id",
-        )
-    task = max(tasks, key=lambda one: one["deliveries"])  # Earlier ones have lost their leases.
-    delivery = {"id": task["id"], "deliveries": task["deliveries"]}
-    QueueClient(args).request("POST", args.queue, "/interrupt", delivery, wait_ms=10_000)
-    Output(args.json).show(task, f"interrupted task {task.get('name')} in {task['process']}")
     return 0

@@ -2,14 +2,19 @@
 
 import argparse
 import sys
-from typing import Any
+import time
+from collections.abc import Callable
+from typing import Any, Final
 
 from dss.base import error_text
+from dss.base.errors import EXIT_TRY_AGAIN
 from dss.cli.common.connect import http_client
-from dss.cli.common.http import Problem, Response, segment
+from dss.cli.common.http import CliError, Problem, Response, segment
 from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import escape_controls
 from dss.cli.common.suggestions import command
+
+RETRY_BACKOFF_S: Final = 0.5
 
 
 class QueueClient:
@@ -33,6 +38,27 @@ class QueueClient:
         except Problem as problem:
             problem.args = (in_commands(str(problem), self._args, queue),)
             raise
+
+
+def with_retries[Result](request: Callable[[], Result], deadline_s: float) -> Result:
+    """Retry an idempotent request through a failover."""
+    has_warned = False
+    while True:
+        try:
+            return request()
+        except CliError as error:
+            is_lost = error.code in ("indeterminate", "unreachable")
+            if not (is_lost or error.exit_code == EXIT_TRY_AGAIN) or time.monotonic() >= deadline_s:
+                raise
+            if not has_warned:
+                cause = "no response from the cluster" if is_lost else error
+                print(escape_controls(f"retrying: {cause}"), file=sys.stderr)
+        has_warned = True
+        time.sleep(RETRY_BACKOFF_S)
+
+
+def warn(warning: str) -> None:
+    print(escape_controls(f"warning: {warning}"), file=sys.stderr)
 
 
 def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:

@@ -28,7 +28,7 @@ from dss.cli.common.options import (
 )
 from dss.cli.queues.rates import rate_or_empty
 from dss.cli.queues.times import retention_or_empty
-from dss.cli.queues.task_parser import add_search
+from dss.cli.queues.task_parser import add_cancel_wait, add_search, add_task_id
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -68,12 +68,12 @@ _COMMANDS = {
     "tail": ("admin:tail", "follow new messages without receiving them",
              "Runs until Ctrl-C. Messages that are consumed between two polls are not shown."),
     "withdraw": ("commands:withdraw", "delete messages by id, unless they are leased", ""),
-    "cancel": ("tasks:cancel", "cancel a task that is not running",
+    "cancel": ("task_cancel:cancel_waiting", "cancel a task that is not running",
                "The result of a Worker or Django task becomes a failure, and that of a Celery task "
                "becomes REVOKED. `dss task cancel` also stops a running task."),
     "run-now": ("tasks:run_now", "end the delay of a task or message",
                 "This also ends the backoff before a retry. Limits and pauses still apply."),
-    "interrupt": ("activity:interrupt", "cancel a running task",
+    "interrupt": ("task_cancel:interrupt", "cancel a running task",
                   "The task is not retried, and its result becomes a failure. `dss queue running` "
                   "shows which tasks can be interrupted. `dss task cancel` also cancels a waiting "
                   "task."),
@@ -309,11 +309,9 @@ def _add_admin_arguments(parsers: Parsers) -> None:
         help="show each message in full: where it runs or why it waits, and its last failure",
     )  # fmt: skip
     for name in ("cancel", "run-now", "interrupt"):
-        parsers[name].add_argument("id", metavar="ID", help="the id of the task or of its message")
-        parsers[name].add_argument(
-            "--by", choices=("task", "message"),
-            help="the kind of ID (default: either, but an ambiguous ID is refused)",
-        )  # fmt: skip
+        add_task_id(parsers[name])
+    for name in ("cancel", "interrupt"):
+        add_cancel_wait(parsers[name])
     for name in ("delete", "purge", "drop"):
         add_yes(parsers[name])
     for parser in (peek, redrive, parsers["drop"]):

@@ -2,9 +2,9 @@
 
 from typing import Any, Final
 
+from dss.base.task_states import TaskState
 from dss.cli.common.output import BAD, GOOD, PENDING, Styled
 
-UNFINISHED: Final = ("waiting", "running")
 _COUNTS: Final = {
     "ready": "waiting (ready)",
     "delayed": "waiting (delayed)",
@@ -12,7 +12,12 @@ _COUNTS: Final = {
     "leased": "running",
     "dead": "failed",
 }
-_STYLES: Final = {"running": GOOD, "succeeded": GOOD, "waiting": PENDING, "failed": BAD}
+_STYLES: Final[dict[str, str]] = {
+    TaskState.RUNNING: GOOD,
+    TaskState.SUCCEEDED: GOOD,
+    TaskState.WAITING: PENDING,
+    TaskState.FAILED: BAD,
+}
 
 
 def count_label(field: str) -> str:

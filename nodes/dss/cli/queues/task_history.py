@@ -1,21 +1,21 @@
 """`dss task history`: searches the tasks that have ended."""
 
 import argparse
-import sys
 from contextlib import suppress
 from typing import Final
 
 from dss.base.errors import EXIT_USAGE
+from dss.base.task_states import TaskState
 from dss.cli.common.http import CliError, query
-from dss.cli.common.output import Output, duration, escape_controls, truncate
+from dss.cli.common.output import Output, duration, truncate
 from dss.cli.common.suggestions import command
-from dss.cli.queues.nodes import QueueClient, summary_of
+from dss.cli.queues.nodes import QueueClient, summary_of, warn
 from dss.cli.queues.peek import SEARCH_REQUESTS_MAX, explain_search, search_query
-from dss.cli.queues.task_status import Status, error_of, state_of, time_of
+from dss.cli.queues.task_status import Status, error_of, id_of, message_id_of, state_of, time_of
 
 _TEXT_CHARS: Final = 60
 _HEADER: Final = (
-    "id", "state", "ended", "took", "attempts", "key", "task id", "task", "last failure",
+    "id", "state", "ended", "took", "attempts", "key", "message id", "task", "last failure",
 )  # fmt: skip
 
 
@@ -51,15 +51,16 @@ def _row(item: Status) -> dict[str, object]:
     task, error = item.get("task", {}), error_of(item)
     summary = summary_of(item) if task else item.get("body_preview", "")
     # The end of an acknowledged task is that of its message, which may precede the run.
-    has_run = "started_at_ms" in item and "ended_at_ms" in item and item["state"] != "acknowledged"
+    has_run = "started_at_ms" in item and "ended_at_ms" in item
+    has_run &= item["state"] != TaskState.ACKNOWLEDGED
     return {
-        "id": item["id"],
+        "id": id_of(item),
         "state": state_of(item),
         "ended": time_of(item, "ended"),
         "took": duration(max(0, item["ended_at_ms"] - item["started_at_ms"])) if has_run else None,
         "attempts": item.get("attempts"),
         "key": item.get("key"),
-        "task id": task.get("id") if task.get("id") != item["id"] else None,
+        "message id": message_id_of(item),
         "task": truncate(summary, len(task.get("name", "")) + _TEXT_CHARS),
         "last failure": error and truncate(error, _TEXT_CHARS),
     }
@@ -70,5 +71,4 @@ def _warn_without_history(args: argparse.Namespace, client: QueueClient) -> None
     with suppress(CliError):  # The search has succeeded, and the warning is optional.
         if not client.request("GET", args.queue).json().get("history_ms"):
             enable = command(args, "queue", "create", args.queue, "--history", "7d")
-            warning = f"warning: without a history, only dead letters are kept. Add one: {enable}"
-            print(escape_controls(warning), file=sys.stderr)
+            warn(f"without a history, only dead letters are kept. Add one: {enable}")

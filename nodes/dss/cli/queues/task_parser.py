@@ -6,7 +6,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dss.base.limits import LIST_ITEMS_MAX
-from dss.cli.common.options import add_command, add_group, add_wait, bounded_int, seconds
+from dss.base.task_states import UNFINISHED, TaskState
+from dss.cli.common.options import add_command, add_group, add_wait, add_yes, bounded_int, seconds
 from dss.cli.queues.times import unix_ms
 
 if TYPE_CHECKING:
@@ -14,26 +15,29 @@ if TYPE_CHECKING:
 
 _COMMANDS: Final = {
     "status": ("task_commands:status", "show the state of a task",
-               "Exits with 1 if the task is unknown. Example: `dss task status shop 3-1042`."),
+               "Exits with 1 if the task is unknown."),
     "watch": ("task_commands:watch", "follow a task's state and progress until it ends",
               "Each change is one line, also with --json. Exits with 0 only if the task has "
-              "succeeded. Example: `dss task watch shop 3-1042 --wait 600`."),
-    "cancel": ("task_commands:cancel", "cancel a task, whether it is waiting or running",
-               "Exits with 0 only once the task has ended as cancelled, with 75 if its worker has "
-               "not stopped it within --wait, and with 1 if it has ended otherwise or cannot be "
-               "interrupted. Example: `dss task cancel shop 3-1042`."),
+              "succeeded. Example: `dss task watch shop ID --wait 600`."),
+    "result": ("task_commands:result", "wait for a Worker or Django task, and print its result",
+               "The result is printed as JSON. Exits with 75 if the task has not ended within "
+               "--wait, and with 1 if it has failed or has no result."),
+    "cancel": ("task_cancel:cancel", "cancel one task or all that match, waiting or running",
+               "Exits with 0 only once the task has ended as cancelled, with 75 if a worker has "
+               "not stopped within --wait, and with 1 if the task has ended otherwise or cannot be "
+               "interrupted. Examples: `dss task cancel shop ID`, `dss task cancel shop --name "
+               "invoice --state waiting`."),
     "history": ("task_history:history", "search the tasks that have ended",
                 "The most recently sent come first. A queue without a history (`dss queue create "
                 "--history`) keeps only its dead letters. Example: `dss task history shop --name "
                 "invoice --search 42 --since 2h`."),
     "rerun": ("task_commands:rerun", "run an ended task again",
               "A dead letter is requeued, and an entry of the history is sent as a new message. "
-              "Example: `dss task rerun shop 3-1042`."),
+              "The task keeps its id."),
 }  # fmt: skip
 """For each command: its `module:function`, its summary, and further help text."""
-_ENDED: Final = (
-    "succeeded", "failed", "cancelled", "expired", "deleted", "retried", "acknowledged",
-)  # fmt: skip
+_NOT_IN_HISTORY: Final = (*UNFINISHED, TaskState.MOVED, TaskState.UNKNOWN)
+_ENDED: Final = [state.value for state in TaskState if state not in _NOT_IN_HISTORY]
 _ID_HELP: Final = "the id of the task or of its message"
 
 
@@ -47,15 +51,37 @@ def add_task(commands: Commands) -> None:
     for name, parser in parsers.items():
         parser.add_argument("queue", metavar="QUEUE", help="queue name")
         if name != "history":
-            parser.add_argument("id", type=_text, metavar="ID", help=_ID_HELP)
-            parser.add_argument("--by", choices=("task", "message"),
-                                help="the kind of ID (default: its form decides)")  # fmt: skip
+            add_task_id(parser, is_optional=name == "cancel")
     parsers["watch"].add_argument(
         "--wait", type=seconds, metavar="SECONDS",
         help="exit with 75 if the task has not ended by then (default: no limit)",
     )  # fmt: skip
-    add_wait(parsers["cancel"], 10.0, "how long to wait for the end of a running task")
+    add_wait(parsers["result"], 30.0, "how long to wait for the task's end")
+    _add_cancel_arguments(parsers["cancel"])
     _add_history_arguments(parsers["history"])
+
+
+def add_task_id(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
+    """Add ID and --by."""
+    count = "?" if is_optional else None
+    parser.add_argument("id", nargs=count, type=_text, metavar="ID", help=_ID_HELP)
+    parser.add_argument("--by", choices=("task", "message"),
+                        help="the kind of ID (default: either)")  # fmt: skip
+
+
+def add_cancel_wait(parser: argparse.ArgumentParser) -> None:
+    add_wait(parser, 10.0, "how long to wait for a worker to give up a task")
+
+
+def _add_cancel_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--name", type=_text, help="all tasks with exactly this name")
+    parser.add_argument("--key", type=_text, help="all tasks with this key")
+    parser.add_argument("--state", choices=(TaskState.WAITING.value, TaskState.RUNNING.value),
+                        help="all tasks in this state")  # fmt: skip
+    add_search(parser, _text)
+    parser.add_argument("--all", action="store_true", help="all unfinished tasks and messages")
+    add_cancel_wait(parser)
+    add_yes(parser)
 
 
 def _add_history_arguments(parser: argparse.ArgumentParser) -> None:
@@ -91,6 +117,6 @@ def add_search(parser: argparse.ArgumentParser, parse: Callable[[str], str] = st
 
 def _text(text: str) -> str:
     """Refuse an empty argument, which usually comes from an unset shell variable."""
-    if not text:
+    if not text.strip():
         raise argparse.ArgumentTypeError("must not be empty")
     return text

@@ -4,33 +4,62 @@ import argparse
 from collections.abc import Iterator
 from typing import Any, Final
 
+from dss.base.errors import EXIT_FAILED
 from dss.base.limits import TASK_SEARCH_MS
-from dss.cli.common.http import query
+from dss.base.task_states import TaskState
+from dss.cli.common.http import CliError, query
 from dss.cli.common.json_bodies import dumps
 from dss.cli.queues.nodes import QueueClient
 from dss.cli.queues.states import state_cell, waiting_reason
 from dss.cli.queues.times import local_time
 
 LOOKUP_WAIT_MS: Final = TASK_SEARCH_MS + 5_000
-"""How long a node may search for a task id, and wait for the heartbeats that report the task."""
+"""How long a node may search for a task whose sender has not had its id indexed."""
 
 Status = dict[str, Any]
 
 
-def read_status(
-    client: QueueClient, queue: str, task_id: str, by: str | None, *, notifications: bool = False
-) -> Status:
-    flag = "true" if notifications else None
-    path = "/tasks/status" + query(id=task_id, by=by, notifications=flag)
-    status: Status = client.request("GET", queue, path, wait_ms=LOOKUP_WAIT_MS).json(exact=True)
-    return status
+def read_status(client: QueueClient, args: argparse.Namespace) -> Status:
+    path = "/tasks/status" + query(id=args.id, by=args.by)
+    return dict(client.request("GET", args.queue, path, wait_ms=LOOKUP_WAIT_MS).json(exact=True))
+
+
+def id_of(status: Status) -> str | None:
+    """Return the id that the task's sender got. A message without a task id has only its own."""
+    return status.get("task_id") or status.get("task", {}).get("id") or status.get("id")
+
+
+def message_id_of(status: Status) -> str | None:
+    """Return the message's id, unless `id_of` does."""
+    return status.get("id") if status.get("id") != id_of(status) else None
 
 
 def subject(args: argparse.Namespace, status: Status) -> str:
-    """Name a task in a sentence, as in `task invoice (message 3-1042)`."""
-    if task := status.get("task"):
-        return f"task {task['name']} (message {status['id']})"
-    return f"task {args.id}"
+    """Name a task in a sentence, as in `task invoice (ID)`."""
+    name = status.get("task", {}).get("name") or status.get("name")
+    task_id = id_of(status) or args.id
+    return f"task {name} ({task_id})" if name else f"task {task_id}"
+
+
+def ending(args: argparse.Namespace, status: Status) -> str:
+    """Say how a task has ended."""
+    text = f"{subject(args, status)} has ended as {status['state']}"
+    if status["state"] == TaskState.RETRIED:
+        return f"{text}. Use the task's own id, because its retry is another message"
+    if status["state"] == TaskState.ACKNOWLEDGED:
+        return f"{text}: its consumer has stated no outcome"
+    if status["state"] == TaskState.MOVED and "location" in status:
+        return f'{text}, and is now in queue "{status["location"]}"'
+    return text
+
+
+def unknown_task(args: argparse.Namespace) -> CliError:
+    return CliError(
+        f'queue "{args.queue}" knows no task with the id {args.id}. Check the queue and the id. '
+        "An ended task is remembered for ten minutes, or as long as its result or history entry",
+        EXIT_FAILED,
+        "unknown_task",
+    )
 
 
 def state_of(status: Status) -> str:
@@ -60,9 +89,9 @@ def details(status: Status) -> Iterator[str]:
     facts = {
         "state": state_of(status),
         "reason": status.get("waiting", {}).get("detail"),
-        "id": status.get("id"),
-        "task": f"{task['name']} ({task['framework']})" if task else None,
-        "task id": task.get("id") if task.get("id") != status.get("id") else None,
+        "id": id_of(status),
+        "task": f"{task['name']} ({task['framework']})" if task else status.get("name"),
+        "message id": message_id_of(status),
         "args": task.get("args"),
         "kwargs": task.get("kwargs"),
         "key": status.get("key"),
