@@ -27,8 +27,8 @@ from dss.cli.common.options import (
     size,
 )
 from dss.cli.queues.rates import rate_or_empty
-from dss.cli.queues.times import retention_or_empty
 from dss.cli.queues.task_parser import add_cancel_wait, add_search, add_task_id
+from dss.cli.queues.times import retention_or_empty
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands

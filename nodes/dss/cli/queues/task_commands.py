@@ -111,8 +111,11 @@ def result(args: argparse.Namespace) -> int:
         cause = found.get("result_missing", "not_stored")
         message = f"{subject(args, found)} has no result: {_MISSING_RESULTS.get(cause, cause)}"
         raise CliError(message, EXIT_FAILED, "result_missing")
+    # A consumer in another language may store a value without the SDK's envelope.
+    stored = found["result"]
+    value = stored.get("value", stored) if isinstance(stored, dict) else stored
     if not args.json:
-        print(escape_controls(dumps(found["result"])))
+        print(escape_controls(dumps(value)))
     return 0
 
 

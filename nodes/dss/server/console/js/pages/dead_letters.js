@@ -7,7 +7,7 @@ import { number, plural, shorten } from "../format.js";
 import { html } from "../preact.js";
 import { link } from "../router.js";
 import { BODY_BYTES_MAX, pageFooter, searchField, usePage } from "../tasks/paging.js";
-import { deadSource, searchFor } from "../tasks/scan.js";
+import { deadSource, searchFor, searchQuery } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 
 const CAUSES = {
@@ -19,10 +19,8 @@ const CAUSES = {
 const reasonOf = ({ reason }) => (reason ? shorten(reason, 160) : muted("No reason given"));
 const causeOf = (cause, exhausted) => badge(CAUSES[exhausted ? "nacked" : cause] ?? "Unknown");
 
-export function DeadLetters({
-  queue,
-  parameters: { reason, cause, contains, group, source, search, cursor },
-}) {
+export function DeadLetters({ queue, parameters }) {
+  const { reason, cause, contains, group, source, search, cursor } = parameters;
   // With a dead-letter queue, the failed messages are stored there.
   const target = queue.settings.dead_letter_queue;
   const moved = target && !queue.stats.dead;
@@ -33,11 +31,11 @@ export function DeadLetters({
   const match = { reason, cause, contains, group, ...scope };
   const isFiltered = [reason, cause, contains, group].some((value) => value != null);
   const groups = usePoll(() => queues.get(`${route}/dead/reasons`, scope), [route, scope]);
-  const query = { ...match, search, body_bytes_max: BODY_BYTES_MAX };
+  const query = { ...match, ...searchQuery(parameters), body_bytes_max: BODY_BYTES_MAX };
   const poll = usePage(deadSource(holder, query), query, cursor, search);
   const sourcesFor = (name) => ({
     sources: [
-      deadSource(holder, { ...query, search: search ?? searchFor(name), body_bytes_max: 0 }),
+      deadSource(holder, { ...query, ...searchFor(name, query), body_bytes_max: 0 }),
     ],
   });
 
@@ -62,7 +60,7 @@ export function DeadLetters({
   // The nodes cannot redrive or delete by a search, so its results must be selected.
   const actions = html`
     ${(isFiltered || search) && html`<a href=${tab()}>Clear filter</a>`}
-    ${searchField(search)}
+    ${searchField(parameters)}
     <${Search} label="Search in reasons" parameter="contains" value=${contains} />
     ${!search && onEverything}`;
 

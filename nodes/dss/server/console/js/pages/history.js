@@ -8,7 +8,7 @@ import { html, useEffect, useRef, useState } from "../preact.js";
 import { link, setParameters } from "../router.js";
 import { pageFooter, searchField, usePage } from "../tasks/paging.js";
 import { ENDINGS, stateOptions } from "../tasks/rows.js";
-import { historySource } from "../tasks/scan.js";
+import { historySource, searchQuery } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 
 const HOUR_MS = 3600000;
@@ -89,7 +89,7 @@ function TimeField({ label, parameter, value }) {
 
 export function History({ queue, parameters }) {
   const { search, name, id, key, state, since_ms, until_ms, cursor } = parameters;
-  const query = { search, name, id, key, state, since_ms, until_ms };
+  const query = { ...searchQuery(parameters), name, id, key, state, since_ms, until_ms };
   const isFiltered = Object.values(query).some((value) => value != null);
   const poll = usePage(historySource(queue.name, query), query, cursor, search || name || id);
   const sourcesFor = (wanted) => ({
@@ -112,7 +112,7 @@ export function History({ queue, parameters }) {
   </p>`;
   const actions = html`
     ${isFiltered && html`<a href=${link("queues", queue.name, { tab: "history" })}>Clear filter</a>`}
-    ${searchField(search)}
+    ${searchField(parameters)}
     <${Select} label="State" parameter="state" value=${state} options=${[["", "All states"], ...stateOptions(ENDINGS)]} />
     <${HistorySettings} queue=${queue} />`;
   const { history = 0, history_bytes = 0 } = queue.stats;

@@ -3,8 +3,9 @@
 import { Card, Empty, Loaded, Search, Select } from "../components.js";
 import { ago, number } from "../format.js";
 import { html } from "../preact.js";
+import { CancelMany } from "../tasks/cancel_many.js";
 import { BODY_BYTES_MAX, pageFooter, searchField, usePage } from "../tasks/paging.js";
-import { messageSource, searchFor } from "../tasks/scan.js";
+import { messageSource, searchFor, searchQuery } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 import { KeyCard } from "./keys.js";
 
@@ -21,22 +22,27 @@ const COLUMNS = [
   ["Sent", ({ sent_at_ms }) => ago(sent_at_ms && Date.now() - sent_at_ms), "number wide"],
 ];
 
-export function Messages({ queue, parameters: { state, search, key, cursor } }) {
-  const query = { state, search, key, body_bytes_max: BODY_BYTES_MAX };
+export function Messages({ queue, parameters }) {
+  const { state, key, cursor } = parameters;
+  const filter = { state, key, ...searchQuery(parameters) };
+  const { search } = filter;
+  const isFiltered = state || search || key;
+  const query = { ...filter, body_bytes_max: BODY_BYTES_MAX };
   const poll = usePage(messageSource(queue.name, query), query, cursor, search);
   const sourcesFor = (name) => ({
     sources: [
-      messageSource(queue.name, { ...query, search: search ?? searchFor(name), body_bytes_max: 0 }),
+      messageSource(queue.name, { ...query, ...searchFor(name, query), body_bytes_max: 0 }),
     ],
   });
-  const filters = html`${searchField(search)}
+  const filters = html`${searchField(parameters)}
     <${Search} label="Key" parameter="key" value=${key} />
-    <${Select} label="State" parameter="state" value=${state} options=${FILTERS} />`;
+    <${Select} label="State" parameter="state" value=${state} options=${FILTERS} />
+    <${CancelMany} queue=${queue.name} filter=${filter} label="Cancel ${isFiltered ? "matching" : "all"}" />`;
   const page = (found) => {
     const nothing = found.isStopped ? "No match so far" : "No message matches";
     const empty = html`<${Empty} title=${search ? nothing : "No messages"} />`;
     return html`<${TaskTable} rows=${found.rows} columns=${COLUMNS} empty=${empty}
-        sourcesFor=${sourcesFor} isFiltered=${state || search || key} />
+        sourcesFor=${sourcesFor} isFiltered=${isFiltered} />
       ${pageFooter(found, cursor)}`;
   };
   return html`${key && html`<${KeyCard} queue=${queue} name=${key} />`}

@@ -6,9 +6,9 @@ import { Card, Empty, Header, nameLink, Search, Select } from "../components.js"
 import { list, number, plural, sentence, shorten } from "../format.js";
 import { html, useEffect, useRef, useState } from "../preact.js";
 import { statusOf } from "../tasks/operations.js";
-import { BODY_BYTES_MAX } from "../tasks/paging.js";
+import { BODY_BYTES_MAX, searchField } from "../tasks/paging.js";
 import { ENDINGS, fromDeadLetter, fromMessage, isUnfinished, stateOptions } from "../tasks/rows.js";
-import { historySource, messageSource, runningSource, Scan, searchFor } from "../tasks/scan.js";
+import { historySource, messageSource, Scan, searchFor, searchQuery } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 
 /** The limits of a search, and of each continuation. */
@@ -16,8 +16,8 @@ const ROUND = { rowsMax: 100, requestsMax: 200, pageSize: 25 };
 const ROWS_MAX = 1000;
 const QUEUES_PER_REQUEST = 1000;
 const NAMED_MAX = 3;
-/** Only a text of this form can be a message's id. */
-const ID_FORM = /^\d+-\d+$/;
+/** The form of a message's id, and of the task ids that DSS, Celery and Dramatiq generate. */
+const ID_FORM = /^(\d+-\d+|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12})$/;
 const STATE_OPTIONS = [["", "All states"], ...stateOptions(["waiting", "running", ...ENDINGS])];
 const COLUMNS = [["Queue", ({ queue }) => nameLink("queues", queue), "queue"]];
 
@@ -33,12 +33,11 @@ async function queueNames(prefix, allows) {
   return { names: readable, denied: names.length - readable.length };
 }
 
-/** Looks up an id. Even a queue without a history remembers how its latest messages have ended. */
+/** Looks up an id. Even a queue without a history remembers how its latest tasks have ended. */
 function idSource(queue, id) {
   async function load() {
     const status = await statusOf({ queue, id });
-    const isStored = status.attempts != null && !isUnfinished(status);
-    return { rows: status.state === "unknown" ? [] : [{ ...status, queue, isStored }] };
+    return { rows: status.state === "unknown" ? [] : [{ ...status, queue }] };
   }
   return { queue, what: "ids", load };
 }
@@ -46,27 +45,23 @@ function idSource(queue, id) {
 const fromStored = (queue, message) =>
   (message.source ? fromDeadLetter : fromMessage)(queue, message);
 
-function sourcesOf(names, { search, state }, bodyBytesMax) {
+/** The nodes decide what matches. */
+function sourcesOf(names, { search, substring, state }, bodyBytesMax) {
   const hasUnfinished = !state || isUnfinished({ state });
   const hasEnded = !state || !hasUnfinished;
   const stage = state === "running" ? "leased" : null;
-  const query = { search, state: stage, body_bytes_max: bodyBytesMax };
-  const [searched, text] = [new Set(names), search?.toLowerCase() ?? ""];
-  const isRunningMatch = ({ queue, id, task }) =>
-    searched.has(queue) &&
-    (id === search || [task?.name, task?.id].some((one) => one?.toLowerCase().includes(text)));
+  const query = { search, substring, state: stage, body_bytes_max: bodyBytesMax };
   const ofQueue = (name) => [
     hasUnfinished && messageSource(name, query, fromStored),
-    hasEnded && historySource(name, { search, state }), // It includes the dead letters.
+    hasEnded && historySource(name, { search, substring, state }), // It includes the dead letters.
     ID_FORM.test(search) && idSource(name, search),
   ];
-  // A task that Celery has acknowledged before running it is known only to its worker.
-  const running = names.length > 0 && hasUnfinished && runningSource(null, isRunningMatch);
-  return [running, ...names.flatMap(ofQueue)].filter(Boolean);
+  return names.flatMap(ofQueue).filter(Boolean);
 }
 
 /** Runs a search, and repeats it after each action. `extend` continues it, and `stop` pauses it. */
-function useSearch({ search, state, prefix }) {
+function useSearch({ prefix, ...query }) {
+  const { state } = query;
   const allows = useScope();
   const [view, setView] = useState({});
   const controller = useRef();
@@ -82,7 +77,7 @@ function useSearch({ search, state, prefix }) {
     try {
       const { names, denied } = earlier ?? (await queueNames(prefix, allows));
       const scan =
-        earlier?.scan ?? new Scan(sourcesOf(names, { search, state }, BODY_BYTES_MAX), matches);
+        earlier?.scan ?? new Scan(sourcesOf(names, query, BODY_BYTES_MAX), matches);
       const onProgress = () =>
         show({ names, denied, scan, ...(!keepsRows && { rows: scan.rows }) });
       onProgress();
@@ -102,7 +97,7 @@ function useSearch({ search, state, prefix }) {
     };
   }, []);
   const sourcesFor = (name) => ({
-    sources: sourcesOf(view.names, { search: search ?? searchFor(name), state }, 0),
+    sources: sourcesOf(view.names, { ...searchFor(name, query), state }, 0),
     matches,
   });
   return { ...view, stop, sourcesFor, extend: () => run(view), repeat: () => run(null, true) };
@@ -158,23 +153,25 @@ function Results(parameters) {
     !isRunning &&
     scan?.isComplete &&
     html`<${Empty} title="No task matches">
-      A task that has ended is found only if it is a dead letter, or its queue keeps a history.
+      A task that has ended is found only by its id, unless it is a dead letter or its queue keeps a
+      history.
     <//>`;
   return html`<${Coverage} ...${search} />
     <${TaskTable} rows=${rows} columns=${COLUMNS} empty=${empty} sourcesFor=${sourcesFor} isFiltered />`;
 }
 
-export function Tasks({ parameters: { search, state, prefix } }) {
-  const query = { search: search?.trim() || undefined, state, prefix };
+export function Tasks({ parameters }) {
+  const { search, substring, state, prefix } = parameters;
+  const query = { ...searchQuery({ search: search?.trim(), substring }), state, prefix };
   const start = html`<${Empty} title="Find a task in any queue">
-    Enter its id, or a part of its name, arguments or key. The search covers waiting and running
-    tasks, dead letters and histories.
+    Enter its id, or words from its name, arguments, key or error. The search covers waiting and
+    running tasks, dead letters and histories.
   <//>`;
   return html`
     <${Header} title="Tasks" />
     <${Card} title="Search in all queues">
       <div class="search-fields">
-        <${Search} label="Id, name, argument or key" parameter="search" value=${search} />
+        ${searchField(parameters, "Id, name, argument or error")}
         <${Search} label="Queue prefix" parameter="prefix" value=${prefix} />
         <${Select} label="State" parameter="state" value=${state} options=${STATE_OPTIONS} />
       </div>

@@ -18,7 +18,7 @@ import { ago, duration, list, number, shorten } from "../format.js";
 import { html } from "../preact.js";
 import { statusOf } from "../tasks/operations.js";
 import { frameworkName, fromRunning, STATES as TASK_STATES, taskLines } from "../tasks/rows.js";
-import { historySource, runningSource } from "../tasks/scan.js";
+import { runningSource } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 
 const STATES = {
@@ -32,8 +32,6 @@ const STATES = {
 const OUTCOMES = { ...TASK_STATES, snoozed: ["Snoozed", "info"] };
 const LOOKUPS_PER_POLL = 20;
 const CONCURRENT_LOOKUPS = 3;
-/** The search for an ended task starts this long before its attempt did, in case clocks differ. */
-const CLOCK_SLACK_MS = 60000;
 
 const text = (value) => shorten(value, 200);
 const lines = (first, second) =>
@@ -54,14 +52,8 @@ const slotsOf = ({ slots, used }) =>
 
 const useListing = (name, queue) => usePoll(() => queues.get(`queues:${name}`, { queue }), [queue]);
 
-/** Returns the status or history entry that has the arguments of an attempt, if there is one. */
-async function lookUp({ queue, id, task_id, ago_ms, duration_ms }) {
-  const status = await statusOf({ queue, id: id ?? task_id });
-  if (id || status.state !== "unknown") return status;
-  // A finished attempt has only the id that its framework has chosen.
-  const since_ms = Math.round(Date.now() - ago_ms - duration_ms - CLOCK_SLACK_MS);
-  return (await historySource(queue, { id: task_id, since_ms }).load(null, 1)).rows[0];
-}
+/** Returns the status that has the arguments of an attempt. A finished one has only a task id. */
+const lookUp = ({ queue, id, task_id }) => statusOf({ queue, id: id ?? task_id });
 
 /** Polls a listing of attempts. Workers report no arguments, so `taskOf` has them from lookups. */
 function useAttempts(name, field, queue) {

@@ -1,18 +1,16 @@
 // The buttons that apply an operation to one row or to many, and the report of what it has done.
 
 import { Action } from "../actions.js";
-import { forEachLimited, usePoll } from "../api.js";
-import { ClusterContext, useScope } from "../cluster.js";
+import { forEachLimited } from "../api.js";
+import { useScope } from "../cluster.js";
 import { number, plural, sentence, shorten } from "../format.js";
-import { html, useContext } from "../preact.js";
-import { deniedTargets } from "./notifications.js";
-import { CANCEL, OPERATIONS, statusOf } from "./operations.js";
-import { holderOf, rowKey, rowText, stateBadge, taskLines } from "./rows.js";
+import { html } from "../preact.js";
+import { CANCEL, OPERATIONS } from "./operations.js";
+import { holderOf, rowKey, rowText, stateBadge, taskIdOf, taskLines } from "./rows.js";
 
 const LISTED_MAX = 8;
 /** After this many failed requests in a row, the rest would probably fail too. */
 const FAILURES_MAX = 5;
-const WARNING_POLL_MS = 60000;
 
 const countText = (rows, count = rows.length) =>
   plural(count, rows.every(({ task }) => task) ? "task" : "message");
@@ -27,7 +25,7 @@ function batchesOf(rows, size) {
 }
 
 /** Runs an operation on all rows. Returns how many have succeeded, and the problems by their text. */
-async function apply(operation, rows, allows, showProgress, signal) {
+async function apply(operation, rows, showProgress, signal) {
   const problems = new Map();
   let [succeeded, handled, failures] = [0, 0, 0];
   function record(text, count, examples) {
@@ -41,7 +39,7 @@ async function apply(operation, rows, allows, showProgress, signal) {
     if (failures >= FAILURES_MAX)
       return record("Skipped after repeated errors", batch.length, batch);
     try {
-      const { count, problem } = await operation.run(batch, allows);
+      const { count, problem } = await operation.run(batch);
       succeeded += count;
       failures = 0;
       // A count does not say which rows of a batch it includes.
@@ -85,7 +83,7 @@ function report({ done, phrase }, rows, { succeeded, problems }) {
 function rowList(rows, total = rows.length, showsState = true) {
   const item = (row) =>
     html`<li key=${rowKey(row)}>
-      ${taskLines(row, html`<small>${row.id} in ${row.queue}</small>`)}${showsState && stateBadge(row)}
+      ${taskLines(row, html`<small>${taskIdOf(row)} in ${row.queue}</small>`)}${showsState && stateBadge(row)}
     </li>`;
   const listed = rows.slice(0, LISTED_MAX);
   return html`<ul class="affected" aria-label="Tasks">
@@ -94,31 +92,15 @@ function rowList(rows, total = rows.length, showsState = true) {
   </ul>`;
 }
 
-/** Warns if the token could cancel tasks, but not tell their callers. It samples the listed rows. */
-function NotifyWarning({ rows, allows }) {
-  async function load() {
-    const statuses = await Promise.all(rows.map((row) => statusOf(row, { notifications: true })));
-    return statuses.flatMap(({ notifications = {} }) => deniedTargets(notifications, allows));
-  }
-  const [target] = usePoll(load, [], WARNING_POLL_MS).data ?? [];
-  return (
-    target &&
-    html`<p class="notice warn">
-      This token cannot write ${shorten(target, 120)}, so a caller that waits for the result may time out.
-    </p>`
-  );
-}
-
 /** A button for those of `rows` to which the operation applies. `onRun` is called at its end. */
 function TaskAction({ operation, label, rows, isSelection, onRun }) {
-  const { caller } = useContext(ClusterContext);
   const allows = useScope();
   const suitable = rows.filter(operation.appliesTo);
   if (!suitable.length) return null;
   const allowed = suitable.filter((row) => allows("queue.manage", holderOf(row)));
   const chosen = allowed.length ? allowed : suitable;
   async function run(_, showProgress, signal) {
-    const result = await apply(operation, chosen, allows, showProgress, signal);
+    const result = await apply(operation, chosen, showProgress, signal);
     onRun?.();
     return report(operation, chosen, result);
   }
@@ -130,13 +112,11 @@ function TaskAction({ operation, label, rows, isSelection, onRun }) {
     [rows.length - suitable.length, "this does not apply to their state"],
     [suitable.length - chosen.length, "this token may not manage their queue"],
   ].filter(([count]) => count);
-  const warns = operation === CANCEL && caller?.allow;
   const confirm = {
     title: `${operation.phrase(what)}?`,
     text: operation.effect(chosen),
     fields: html`${rowList(chosen)}
-      ${left.map(([count, why]) => html`<p class="muted">Left out: ${number(count)} of the selected, because ${why}.</p>`)}
-      ${warns && html`<${NotifyWarning} rows=${chosen.slice(0, LISTED_MAX)} allows=${allows} />`}`,
+      ${left.map(([count, why]) => html`<p class="muted">Left out: ${number(count)} of the selected, because ${why}.</p>`)}`,
     dismiss: "Back",
     canStop: chosen.length > 1,
   };

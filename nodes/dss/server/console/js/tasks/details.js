@@ -16,7 +16,8 @@ function time(unixMs) {
 function taskFacts({ name, framework, id, args, kwargs }, messageId) {
   return [
     ["Task", withoutOverrides(framework ? `${name} (${frameworkName(framework)})` : name)],
-    ["Task id", id && id !== messageId ? withoutOverrides(id) : null],
+    ["Task id", withoutOverrides(id)],
+    ["Message id", id === messageId ? null : messageId],
     ["Arguments", withoutOverrides(args) ?? (kwargs ? null : NOT_SHOWN)],
     ["Keyword arguments", kwargs === "{}" ? null : withoutOverrides(kwargs)],
   ];

@@ -10,32 +10,28 @@
 //                 many it has succeeded, and what has happened to the others or needs attention
 
 import { path, queues, withRetries } from "../api.js";
-import { notify, outdating } from "./notifications.js";
-import { holderOf, isDeadLetter, isUnfinished } from "./rows.js";
+import { holderOf, isDeadLetter, isUnfinished, MESSAGE_ID, taskIdOf } from "./rows.js";
 
 const BATCH = 100;
 const route = (row, rest) => `${path`queues/${holderOf(row)}`}/${rest}`;
 const idsOf = (rows) => ({ ids: rows.map(({ id }) => id) });
 const counted = (rows, count, problem) => ({ count, problem: count < rows.length && problem });
 
-/** Returns a message's status, without a search. */
-export const statusOf = ({ queue, id }, more) =>
-  queues.get(path`queues/${queue}/tasks/status`, { id, by: "message", ...more });
+/** Returns the status for the id of a message or of a task. */
+export const statusOf = ({ queue, id }) =>
+  queues.get(path`queues/${queue}/tasks/status`, {
+    id,
+    by: MESSAGE_ID.test(id) ? "message" : "task",
+  });
 
-async function cancel([row], allows) {
-  const request = (id, by) =>
-    withRetries(() => queues.post(route(row, "tasks/cancel"), { id, by }));
-  // If the response to the cancellation is lost, its retry may no longer find the task's message.
-  const before = await withRetries(() => statusOf(row, { notifications: true }));
-  let after = await request(row.id, "message");
-  // Since the row was listed, its framework may have sent the task again as a new message.
-  const taskId = row.task?.id ?? row.id;
-  if (["retried", "unknown"].includes(after.state) && taskId !== row.id) {
-    after = await request(taskId, "task");
-  }
-  if (after.state !== "cancelled") return { count: 0, problem: whyNotCancelled(after) };
-  const notifications = after.notifications ?? (before.state === "waiting" && before.notifications);
-  const failure = notifications && (await notify(notifications, allows));
+async function cancel([row]) {
+  // The task's id also covers a retry that its framework has sent since the row was listed.
+  const id = taskIdOf(row);
+  // A node of 0.4.0 refuses `state`, even if it is null. It would not notify the callers.
+  const body = { id, by: id === row.id ? "message" : "task", state: null };
+  const status = await withRetries(() => queues.post(route(row, "tasks/cancel"), body));
+  if (status.state !== "cancelled") return { count: 0, problem: whyNotCancelled(status) };
+  const failure = status.not_notified;
   return {
     count: 1,
     problem: failure && `Cancelled, but its callers are not notified: ${failure}`,
@@ -94,11 +90,10 @@ const RUN_AGAIN = {
   appliesTo: (row) => row.isStored && !isUnfinished(row) && !isDeadLetter(row),
   order: (a, b) => a.sent_at_ms - b.sent_at_ms,
   effect: () => "This sends a new message with the same arguments, so the effects are repeated.",
-  async run([row], allows) {
-    const { result_key } = await withRetries(() => statusOf(row, { notifications: true }));
-    const failure = await outdating(result_key, allows, () =>
-      queues.post(route(row, "tasks/rerun"), { id: row.id, by: "message" }),
-    );
+  async run([row]) {
+    // A node of 0.4.0 refuses `name`, even if it is null. It would keep the earlier result.
+    const body = { id: row.id, by: "message", name: null };
+    const failure = (await queues.post(route(row, "tasks/rerun"), body)).not_deleted;
     return {
       count: 1,
       problem: failure && `Resent, but callers get the earlier result until it starts: ${failure}`,

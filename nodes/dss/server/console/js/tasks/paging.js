@@ -1,7 +1,7 @@
 // Pages through one listing of a queue.
 
 import { firstFilledPage, POLL_MS, usePoll } from "../api.js";
-import { Pager, Search } from "../components.js";
+import { Pager, Search, Select } from "../components.js";
 import { html } from "../preact.js";
 
 const PAGE_SIZE = 25;
@@ -28,8 +28,15 @@ export function usePage(source, filters, cursor, isSearch) {
   return usePoll(load, [source.queue, filters, cursor], isSearch ? SEARCH_POLL_MS : POLL_MS);
 }
 
-export const searchField = (value) =>
-  html`<${Search} label="Search tasks" parameter="search" value=${value} />`;
+const MATCHES = [
+  ["", "Whole words"],
+  ["true", "Parts of words"],
+];
+
+/** The field for a search, and its kind of match. It takes the route's parameters. */
+export const searchField = ({ search, substring }, label = "Search tasks") => html`
+  <${Search} label=${label} parameter="search" value=${search} />
+  ${search && html`<${Select} label="Match" parameter="substring" value=${substring} options=${MATCHES} />`}`;
 
 /** The end of a page from `usePage`. */
 export function pageFooter({ next, isStopped }, cursor) {

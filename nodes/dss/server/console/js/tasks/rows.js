@@ -9,7 +9,7 @@ import { badge } from "../components.js";
 import { ago, duration, shorten, shortenMiddle } from "../format.js";
 import { html } from "../preact.js";
 
-/** The word and tone of each state. */
+/** The word and tone of each state of base/task_states.py. */
 export const STATES = {
   waiting: ["Waiting", "info"],
   running: ["Running", "good"],
@@ -33,6 +33,10 @@ const RETRY_CAUSES = { nacked: "No reason given", expired: "Its lease expired" }
 const NO_ARGUMENTS = ["[]", "()", "{}"];
 const ARGUMENTS_CHARS_MAX = 120;
 
+export const MESSAGE_ID = /^\d+-\d+$/;
+
+/** Returns the id that the task's sender got. A message without a task id has only its own. */
+export const taskIdOf = ({ task_id, task, id }) => task_id || task?.id || id;
 export const frameworkName = (id) => (Object.hasOwn(FRAMEWORKS, id) ? FRAMEWORKS[id] : id);
 export const isUnfinished = ({ state }) => state === "waiting" || state === "running";
 export const isDeadLetter = ({ state, location }) => state === "failed" && !!location;
@@ -117,20 +121,22 @@ function contentOf({ task, message, body_preview }) {
 /** Returns a row as plain text, for the message about an action. */
 export function rowText(row) {
   const call = `${shorten(row.task?.name ?? "", 80)} ${shortenMiddle(contentOf(row), 60)}`.trim();
-  return row.task ? `task ${call} (${row.id})` : `message ${row.id}`;
+  return row.task ? `task ${call} (${taskIdOf(row)})` : `message ${row.id}`;
 }
 
-/** The lines that tell a task from others of its name. `idLine` replaces the plain message id. */
-export function taskLines(row, idLine = row.id && html`<small>${row.id}</small>`) {
+export const shortId = (row) => shortenMiddle(taskIdOf(row) ?? "", 44);
+
+/** The lines that tell a task from others of its name. `idLine` replaces the task's plain id. */
+export function taskLines(row, idLine = html`<small>${shortId(row)}</small>`) {
   const { id, task, key } = row;
   return html`<div class="lines task">
     <span>
       ${task && html`<strong>${shorten(task.name, 80)}</strong>${" "}`}
       <code class="preview">${shortenMiddle(contentOf(row), ARGUMENTS_CHARS_MAX)}</code>
     </span>
-    ${task?.id && task.id !== id && html`<small>${shortenMiddle(task.id, 44)}</small>`}
     ${key != null && html`<small>key ${shortenMiddle(key, 40)}</small>`}
     ${idLine}
+    ${id && id !== taskIdOf(row) && html`<small>message ${id}</small>`}
   </div>`;
 }
 

@@ -23,19 +23,29 @@ export const deadSource = (queue, query) =>
 export const historySource = (queue, query) =>
   source(queue, "history", "tasks/history", fromHistory, query);
 
-/** The running tasks of one queue, or of all. `matches` selects among their rows. */
-export function runningSource(queue, matches = () => true) {
+/** The running tasks of one queue, or of all. */
+export function runningSource(queue) {
   async function load() {
     const { items, total, missing_nodes } = await queues.get("queues:running", { queue });
     const isPartial = total > items.length || missing_nodes.length > 0;
     const gap = isPartial && "some are not listed, because they are too many or a node is missing";
-    return { rows: items.map(fromRunning).filter(matches), gap };
+    return { rows: items.map(fromRunning), gap };
   }
   return { queue, what: "running tasks", load };
 }
 
-/** Returns a search text that finds all tasks of a name, among others. */
-export const searchFor = (name) => [...name].slice(0, SEARCH_CHARS_MAX).join("");
+/**
+ * Returns the query for the route parameters of a search. A node of 0.4.0 refuses `substring`.
+ * Without it, that node would return other matches.
+ */
+export const searchQuery = ({ search, substring }) =>
+  search?.trim() ? { search, substring: substring === "true" } : {};
+
+/** Returns the user's search, or else one that finds all tasks of a name, among others. */
+export const searchFor = (name, { search, substring }) =>
+  search
+    ? { search, substring }
+    : { search: [...name].slice(0, SEARCH_CHARS_MAX).join(""), substring: true };
 
 export class Scan {
   #steps;
@@ -105,12 +115,8 @@ function merged(earlier, later) {
   if (!earlier) return later;
   const task = earlier.task?.framework ? earlier.task : (later.task ?? earlier.task);
   const message = later.message ?? earlier.message;
-  // Celery acknowledges a task before it runs, and only its worker reports that it still does.
-  const states = [earlier.state, later.state];
-  const isEarlyAck = states.includes("running") && states.includes("acknowledged");
-  const newest = isEarlyAck && earlier.state === "running" ? earlier : later;
   return {
-    ...newest,
+    ...later,
     task,
     message,
     key: later.key ?? earlier.key,

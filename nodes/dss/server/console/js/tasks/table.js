@@ -6,9 +6,10 @@ import { Table } from "../components.js";
 import { number, shorten } from "../format.js";
 import { html, useEffect, useRef, useState } from "../preact.js";
 import { rowActions, selectionActions } from "./actions.js";
+import { CancelMany } from "./cancel_many.js";
 import { details } from "./details.js";
 import { statusOf } from "./operations.js";
-import { rowKey, stateLines, taskLines } from "./rows.js";
+import { isUnfinished, rowKey, shortId, stateLines, taskIdOf, taskLines } from "./rows.js";
 import { Scan } from "./scan.js";
 
 /** The limits of selecting all tasks of a name. */
@@ -75,6 +76,11 @@ function SelectionBar({ rows, selected, setSelected, sourcesFor, isFiltered }) {
   const selectAll = html`<button type="button" aria-busy=${!!search?.isRunning} onClick=${() => selectNamed(name)}>
     Select all named ${shorten(name ?? "", 30)}
   </button>`;
+  const [queue, otherQueue] = new Set(selected.map((row) => row.queue));
+  // With a filter, the button would reach tasks that the user has excluded.
+  const cancelsAll = !isFiltered && !otherQueue && selected.some(isUnfinished);
+  const cancelAll = html`<${CancelMany} queue=${queue} name=${name} onRun=${() => select([])}
+    label="Cancel all named ${shorten(name ?? "", 30)}" />`;
   return html`<div class="selection ${selected.length ? "active" : ""}" role="group" aria-label="Selection">
     <label>
       <input type="checkbox" checked=${isAll} indeterminate=${!isAll && selected.length > 0}
@@ -82,7 +88,7 @@ function SelectionBar({ rows, selected, setSelected, sourcesFor, isFiltered }) {
       ${selected.length ? "Select none" : "Select all shown"}
     </label>
     <span role="status" class=${isNamed && !search.isComplete ? "incomplete" : "muted"}>${summary()}</span>
-    ${names.size === 1 && name && selectAll}
+    ${names.size === 1 && name && [selectAll, cancelsAll && cancelAll]}
     ${!search?.isRunning && selectionActions(selected, () => select([]))}
   </div>`;
 }
@@ -110,12 +116,12 @@ export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered })
       setSelected(
         isSelected ? selected.filter((one) => rowKey(one) !== key) : [...selected, byKey.get(key)],
       );
-    return html`<input type="checkbox" aria-label="Select ${row.id}" checked=${isSelected}
+    return html`<input type="checkbox" aria-label="Select ${taskIdOf(row)}" checked=${isSelected}
       disabled=${!isSelected && !byKey.has(key)} onChange=${toggle} />`;
   }
   const expander = ({ key, row }) =>
     html`<button type="button" class="expand" aria-expanded=${key === openKey}
-      onClick=${() => setOpen(key === openKey ? null : row)}>${row.id}</button>`;
+      onClick=${() => setOpen(key === openKey ? null : row)}>${shortId(row)}</button>`;
   const all = [
     [html`<span class="hidden">Select</span>`, checkbox, "select"],
     [
