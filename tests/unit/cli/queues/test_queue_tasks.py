@@ -9,10 +9,9 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-import msgspec
 import pytest
 
-from dss.base.task_formats import PREFIX_HEADER, celery_notifications, worker_notifications
+from dss.base.task_formats import PREFIX_HEADER, celery_notifications
 from dss.celery.envelope import Envelope, encode
 from dss.cli.main import main
 from dss.client import Client, Reject, Worker, connect
@@ -40,10 +39,8 @@ def with_dss(
 
 
 def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr("dss.cli.queues.notifications.NOTIFY_S", 0)  # This cluster has no cache.
-
     async def scenario(dss: Dss, client: Client) -> None:
         queue = client.queue("celery")
         await queue.create()
@@ -54,9 +51,8 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
         _, out, _ = await dss("peek", "celery", "--state", "delayed")
         assert out.splitlines()[1].split()[-3:] == ["id-10", r"remind\u001b[2J", "(4711,)"]
         code, out, err = await dss("cancel", "celery", "id-1")
-        assert (code, "cancelled task remind" in out, "chain" in err) == (0, True, False)
-        code, _, err = await dss("cancel", "celery", "id-1")
-        assert (code, "it has ended as cancelled" in err) == (1, True)
+        assert (code, "(id-1) is cancelled" in out, "chain" in err) == (0, True, False)
+        assert "is not notified" in err  # This cluster has no cache.
         [left] = json.loads((await dss("peek", "celery", "--json"))[1])["items"]
         assert (left["task"]["id"], "body_base64" in left) == ("id-10", True)
 
@@ -67,10 +63,8 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
 @pytest.mark.smoke
 @pytest.mark.parametrize("by", ["task", "message"])
 def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys, monkeypatch, by):
-    monkeypatch.setattr("dss.cli.queues.notifications.NOTIFY_S", 0)
     monkeypatch.setattr("dss.server.services.queues.admin.peek.SEARCH_MESSAGES_MAX", 2)
     monkeypatch.setattr("dss.server.services.queues.admin.peek.SEARCH_BATCH", 2)
-    monkeypatch.setattr("dss.cli.queues.peek.SEARCH_REQUESTS_MAX", 1)
 
     async def scenario(dss, client):
         async def send(name, task_id):
@@ -89,9 +83,9 @@ def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys
         code, _, err = await dss("cancel", "celery", ambiguous)
         assert (code, "--by task" in err, len(await queue.peek())) == (1, True, 7)
         for each in reversed(unambiguous):
-            assert "cancelled task other" in (await dss("cancel", "celery", each))[1]
-        assert f"cancelled task {by}" in (await dss("cancel", "celery", ambiguous, "--by", by))[1]
-        assert (await dss("cancel", "celery", ambiguous, "--by", by))[0] == 1
+            assert "task other" in (await dss("cancel", "celery", each))[1]
+        assert f"task {by} (" in (await dss("cancel", "celery", ambiguous, "--by", by))[1]
+        assert len(await queue.peek()) == 1
         await send("task", plain := await queue.send("not a task"))
         assert "--by task" in (await dss("cancel", "celery", plain))[2]
 
@@ -102,25 +96,6 @@ def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys
 def test_celery_result_key__stays_in_the_queues_namespace(prefix, key):
     message = ("shop/celery", "export", "1", {PREFIX_HEADER: prefix}, b"", 0.0)
     assert celery_notifications(*message, is_ordered=False).writes[0].key == key
-
-
-@pytest.mark.parametrize(
-    ("statuses", "warns"), [([503, 201], False), ([504, 412], False), ([403], True)]
-)
-def test_cancel__retries_the_result_while_the_cache_fails_over(serve, capsys, statuses, warns):
-    message = {"id": "0-1", "task": {"framework": "worker", "name": "invoice"}}
-    notifications = msgspec.to_builtins(worker_notifications("shop", "0-1", 0.0))
-    cancelled = {"state": "cancelled", "notifications": notifications}
-    replies = [(status, {"code": "error", "detail": "not now"}) for status in statuses]
-    node = serve(
-        {
-            "GET /v1/queues/shop/messages.*": (200, {"items": [message]}),
-            "POST /v1/queues/shop/tasks/cancel": (200, cancelled),
-            "PUT /v1/cache:value.*": lambda _: replies.pop(0),
-        }
-    )
-    assert main(["queue", "cancel", "shop", "0-1", "--endpoints", node.url]) == 0
-    assert (replies, "not notified" in capsys.readouterr().err) == ([], warns)
 
 
 def test_failed_tasks__show_their_reason_traceback_and_worker(

@@ -1,32 +1,27 @@
 """`dss task` against queue nodes in this process, and against scripted ones."""
 
 import asyncio
+import io
 import json
+import sys
 import time
 from datetime import UTC, datetime
 
 import pytest
 
-from dss.base.task_formats import celery_notifications
+from dss.base.task_ids import ID_HEADER, KIND_HEADER, TaskKind, new_task_id
 from dss.cli.main import build_parser, main
 from dss.server.core.queues.commands import SetClock
-from dss.server.services.queues.tasks import situations
 from helpers.fakes.http_node import dss as run_on
 from helpers.in_process.queue_servers import run_with_queue_servers
 
 STATUS, CANCEL = "GET /v1/queues/jobs/tasks/status.*", "POST /v1/queues/jobs/tasks/cancel"
-PUT, GET = "PUT /v1/cache:value.*", "GET /v1/cache:value.*"
 TASK = {"id": "0-1", "task": {"framework": "celery", "name": "export", "id": "t"}}
-WRITE = {"key": "k", "value": "revoked", "content_type": "text/plain", "ttl_ms": 1_000}
-NO_ROUTE = (404, {"code": "unknown_route", "detail": "no such route"})
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch):
-    monkeypatch.setattr(situations, "REPORT_S", 0.05)
-    monkeypatch.setattr("dss.cli.queues.activity.REPORT_S", 0.05)
-    monkeypatch.setattr("dss.cli.queues.notifications.NOTIFY_S", 0)
-    monkeypatch.setattr("dss.cli.queues.task_commands.RETRY_BACKOFF_S", 0)
+    monkeypatch.setattr("dss.cli.queues.nodes.RETRY_BACKOFF_S", 0)
 
 
 class Jobs:
@@ -51,7 +46,13 @@ class Jobs:
         return response
 
     async def send(self, name="export", *args, **options):
-        return (await self.post("messages", body={"task": name, "args": args}, **options))["id"]
+        """Send a task as the SDK does, and return its task id."""
+        headers = {ID_HEADER: new_task_id(), KIND_HEADER: TaskKind("worker", 60_000, name).header}
+        await self.post("messages", body={"task": name, "args": args}, headers=headers, **options)
+        return headers[ID_HEADER]
+
+    async def state(self, task_id):
+        return (await self.json("task", "status", task_id))["state"]
 
     async def finish(self, op="ack", **fields):
         [message] = (await self.post("receive"))["messages"]
@@ -88,6 +89,8 @@ def test_status__describes_a_waiting_a_failed_and_an_invented_task(with_jobs):
         task_id = await jobs.send("export", 42)
         shown = facts((await jobs.dss("task", "status", task_id))[1])
         assert (shown["state"], shown["args"]) == ("waiting (no worker)", "[42]")
+        assert shown["id"] == task_id
+        assert facts((await jobs.dss("task", "status", shown["message id"]))[1]) == shown
         assert "waiting (no worker)" in (await jobs.dss("queue", "peek"))[1]
         await jobs.finish("reject", reason="KeyError: vat", report={"traceback": "state  x"})
         code, out, _ = await jobs.dss("task", "status", task_id)
@@ -96,13 +99,15 @@ def test_status__describes_a_waiting_a_failed_and_an_invented_task(with_jobs):
             ["state", "failed"],
             "    state  x",
         )
-        assert await jobs.json("task", "rerun", task_id) == {"id": task_id}
+        rerun = await jobs.json("task", "rerun", task_id)
+        assert rerun == {"id": shown["message id"], "task_id": task_id}
         assert (await jobs.json("task", "status", task_id))["state"] == "waiting"
-        for name in ("status", "watch", "cancel"):
+        for name in ("status", "watch", "cancel", "result"):
             code, out, err = await jobs.dss("task", name, "invented", "--json")
             assert (code, json.loads(out)) == (1, {"state": "unknown"})
             assert json.loads(err)["code"] == "unknown_task"
-        assert "knows no task" in (await jobs.dss("task", "rerun", "invented"))[2]
+        code, _, err = await jobs.dss("task", "rerun", "invented")
+        assert (code, "unknown" in err) == (1, True)
 
     with_jobs(scenario)
 
@@ -111,14 +116,14 @@ def test_status__describes_a_waiting_a_failed_and_an_invented_task(with_jobs):
 def test_cancelled_waiting_task__is_listed_as_finished_and_in_the_history(with_jobs, group):
     async def scenario(jobs):
         task_id = await jobs.send()
-        assert (await jobs.json(group, "cancel", task_id))["id"] == task_id
+        assert (await jobs.json(group, "cancel", task_id))["task_id"] == task_id
         [recent] = (await jobs.json("queue", "finished"))["recent"]
         assert (recent["task_id"], recent["outcome"]) == (task_id, "cancelled")
         assert task_id in (await jobs.dss("queue", "finished"))[1].splitlines()[1]
         [entry] = (await jobs.json("task", "history", "--state", "cancelled"))["items"]
-        assert entry["id"] == task_id
-        assert "has ended as cancelled" in (await jobs.dss("queue", "cancel", task_id))[2]
-        assert "already cancelled" in (await jobs.dss("task", "cancel", task_id))[1]
+        assert entry["task_id"] == task_id
+        again = await jobs.dss(group, "cancel", entry["id"])
+        assert again == (0, f"task export ({task_id}) is cancelled\n", "")
 
     with_jobs(scenario, "--history", "1h")
 
@@ -126,6 +131,8 @@ def test_cancelled_waiting_task__is_listed_as_finished_and_in_the_history(with_j
 def test_leased_task__only_task_cancel_keeps_it_from_being_delivered_again(with_jobs):
     async def scenario(jobs):
         task_id = await jobs.send()
+        code, _, err = await jobs.dss("queue", "interrupt", task_id)
+        assert (code, "is not running" in err, await jobs.state(task_id)) == (1, True, "waiting")
         [message] = (await jobs.post("receive"))["messages"]
         code, _, err = await jobs.dss("queue", "cancel", task_id)
         assert (code, f"dss task cancel jobs {task_id}" in err) == (1, True)
@@ -144,7 +151,8 @@ def test_leased_task__only_task_cancel_keeps_it_from_being_delivered_again(with_
 def test_history__filters_pages_and_reruns(with_jobs):
     async def scenario(jobs):
         async def ids(*words):
-            return [one["id"] for one in (await jobs.json("task", "history", *words))["items"]]
+            page = await jobs.json("task", "history", *words)
+            return [one["task_id"] for one in page["items"]]
 
         sent = []
         for number in range(5):
@@ -175,7 +183,7 @@ def test_history__filters_pages_and_reruns(with_jobs):
         again = (await jobs.json("task", "rerun", sent[0]))["id"]
         assert (await jobs.json("task", "status", again))["task"]["args"] == '["order 4"]'
         assert (await jobs.json("queue", "purge"))["count"] == 1
-        assert await ids() == [again, *sent]
+        assert await ids() == [sent[0], *sent]
 
     with_jobs(scenario, "--history", "7d")
 
@@ -223,48 +231,140 @@ def test_bad_argument__is_a_usage_error(words, capsys):
     ],
 )
 def test_cancel__fails_unless_the_task_has_ended_as_cancelled(serve, capsys, after, code, text):
-    before = TASK | {"state": "running", "notifications": {"writes": [WRITE]}}
-    node = serve({STATUS: (200, before), CANCEL: (200, TASK | after)})
+    node = serve({CANCEL: (200, TASK | after)})
     assert run_on(node, "task", "cancel", "jobs", "t", "--wait", "0") == code
     out, err = capsys.readouterr()
     assert (out, text in err) == ("", True)
-    assert not any("cache" in line for line, _ in node.requests)
 
 
-def test_cancel__notifies_the_callers_although_its_first_response_is_lost(serve, capsys):
-    before = TASK | {"state": "waiting", "notifications": {"writes": [WRITE]}}
+def requests_to(node):
+    return [(line, json.loads(body)) for line, body in node.requests if "/queues/" in line]
+
+
+@pytest.mark.parametrize(
+    ("words", "state"),
+    [("task cancel", None), ("queue cancel", "waiting"), ("queue interrupt", "running")],
+)
+def test_cancel__makes_one_request_and_warns_if_callers_are_not_notified(
+    serve, capsys, words, state
+):
+    status = TASK | {"state": "cancelled", "not_notified": "no cache", "ends_workflow": True}
+    node = serve({CANCEL: (200, status)})
+    assert run_on(node, *words.split(), "jobs", "t", "--wait", "0") == 0
+    assert requests_to(node) == [(CANCEL, {"id": "t", "by": None, "state": state, "wait_ms": 0})]
+    out, err = capsys.readouterr()
+    assert out == "task export (t) is cancelled\n"
+    assert ("is not notified: no cache" in err, "chain or chord" in err) == (True, True)
+
+
+def test_cancel__is_retried_if_its_response_is_lost(serve):
     cancel = replies((502, b"bad gateway"), (200, {"state": "cancelled", "id": "0-1"}))
-    node = serve({STATUS: (200, before), CANCEL: cancel, PUT: (201, {})})
+    node = serve({CANCEL: cancel})
     assert run_on(node, "task", "cancel", "jobs", "t") == 0
-    assert [body for line, body in node.requests if line.startswith("PUT")] == [b"revoked"]
+    assert len(requests_to(node)) == 2
 
 
-@pytest.mark.parametrize("succeeds", [False, True])
-def test_result_of_a_cancelled_celery_task__never_replaces_a_concurrent_success(serve, succeeds):
-    stored = {"value": b'{"status": "RETRY"}', "version": 7}
-    pattern = celery_notifications("q", "n", "t", {}, b"", 0, is_ordered=False).writes[0]
+def test_rerun__makes_one_request_and_warns_if_the_earlier_result_stays(serve, capsys):
+    response = {"id": "0-2", "task_id": "t", "not_deleted": "no cache"}
+    node = serve({"POST /v1/queues/jobs/tasks/rerun": (200, response)})
+    assert (run_on(node, "task", "rerun", "jobs", "0-1"), len(requests_to(node))) == (0, 1)
+    out, err = capsys.readouterr()
+    assert out == "task t runs again as message 0-2\n"
+    assert "earlier result until it starts: no cache" in err
 
-    def get(_):
-        value = stored["value"]
-        node.response_headers["ETag"] = f'"{stored["version"]}"'
-        if succeeds:
-            stored.update(value=b'{"status": "SUCCESS"}', version=8)
-        return 200, value
 
-    def put(body):
-        if "If-None-Match" in node.headers or node.headers.get("If-Match") not in (
-            None,
-            f'"{stored["version"]}"',
+def test_cancel_many__cancels_exactly_the_matches(with_jobs):
+    async def scenario(jobs):
+        async def waiting_after(*words):
+            out = (await jobs.dss("task", "cancel", *words))[1]
+            return out.strip(), [name for name in ids if await jobs.state(ids[name]) == "waiting"]
+
+        ids = {
+            "a": await jobs.send("mail", 1),
+            "b": await jobs.send("mail", 2, delay_ms=60_000),
+            "c": await jobs.send("mail.digest", 142, key="k"),
+            "d": await jobs.send("export", 42),
+            "e": await jobs.send("export", 142),
+        }
+        for usage in ([], [ids["a"], "--name", "mail"], ["--all", "--key", "k"], ["--substring"]):
+            assert (await jobs.dss("task", "cancel", *usage))[0] == 2
+        assert await waiting_after("--state", "running") == ("0 tasks cancelled", list("abcde"))
+        assert await waiting_after("--name", "mail") == ("2 tasks cancelled", list("cde"))
+        assert await waiting_after("--search", "42") == ("1 task cancelled", list("ce"))
+        assert await waiting_after("--key", "k") == ("1 task cancelled", ["e"])
+        assert await waiting_after("--all") == ("1 task cancelled", [])
+
+    with_jobs(scenario)
+
+
+@pytest.mark.parametrize(("answer", "code"), [("n", 1), ("y", 75)])
+def test_cancel_many__asks_first_and_reports_what_it_has_not_achieved(
+    serve, capsys, monkeypatch, answer, code
+):
+    monkeypatch.setattr("dss.cli.queues.task_cancel.should_ask", lambda _: True)
+    monkeypatch.setattr(sys, "stdin", io.StringIO(answer))
+    counts = {"cancelled": 5, "cancelling": 1, "finished": 2, "ended_workflows": 0}
+    counts |= {"not_notified": 3, "not_notified_reason": "no cache"}
+    node = serve({f"{CANCEL}-many": (200, counts)})
+    assert run_on(node, "task", "cancel", "jobs", "--name", "mail") == code
+    err = capsys.readouterr().err
+    assert 'of queue "jobs" that match --name mail? [y/N]' in err
+    assert len(requests_to(node)) == (answer == "y")
+    for text in ("1 task did not stop", "2 tasks ended in another", "3 tasks are not notified: no"):
+        assert (text in err) == (answer == "y")
+
+
+def test_result__prints_the_value_or_says_why_there_is_none(with_jobs):
+    async def scenario(jobs):
+        task_id = await jobs.send()
+        assert (await jobs.dss("task", "result", task_id, "--wait", "0"))[:2] == (75, "")
+        stored = {"value": {"value": {"total": 2**70}}, "ttl_ms": 60_000}
+        waiting = asyncio.create_task(jobs.dss("task", "result", task_id))
+        [message] = (await jobs.post("receive"))["messages"]
+        await jobs.post("ack", receipts=[message["receipt"]], outcome="succeeded", results=[stored])
+        assert await waiting == (0, f'{{"total": {2**70}}}\n', "")
+        for op, fields, text in (
+            ("ack", {"outcome": "succeeded"}, "has no result: it has stored none"),
+            ("reject", {"reason": "KeyError: vat"}, "has ended as failed: KeyError: vat"),
         ):
-            return 412, {"code": "precondition_failed", "detail": "it has changed"}
-        stored["value"] = body
-        return 200, {}
+            task_id = await jobs.send()
+            await jobs.finish(op, **fields)
+            code, out, err = await jobs.dss("task", "result", task_id)
+            assert (code, out, text in err) == (1, "", True)
 
-    notifications = {"writes": [WRITE | {"keep_pattern": pattern.keep_pattern}]}
-    cancelled = TASK | {"state": "cancelled", "notifications": notifications}
-    node = serve({STATUS: (200, cancelled), CANCEL: (200, cancelled), GET: get, PUT: put})
-    assert run_on(node, "task", "cancel", "jobs", "t") == 0
-    assert stored["value"] == (b'{"status": "SUCCESS"}' if succeeds else b"revoked")
+    with_jobs(scenario)
+
+
+def test_run_now__takes_either_id_of_a_delayed_task(with_jobs):
+    async def scenario(jobs):
+        first, second = [await jobs.send(delay_ms=60_000) for _ in range(2)]
+        for each in (first, (await jobs.json("task", "status", second))["id"]):
+            assert (await jobs.dss("queue", "run-now", each))[0] == 0
+        code, _, err = await jobs.dss("queue", "run-now", first)
+        assert (code, "is not delayed" in err) == (1, True)
+        assert (await jobs.json("queue", "stats"))["ready"] == 2
+
+    with_jobs(scenario)
+
+
+def test_search__matches_words_unless_substring_is_given(with_jobs):
+    async def scenario(jobs):
+        async def found(*words):
+            return [one["task"]["args"] for one in (await jobs.json(*words))["items"]]
+
+        for order in (42, 142):
+            await jobs.send("export", order)
+        for listing in (("queue", "peek"), ("queue", "peek", "--dead"), ("task", "history")):
+            assert await found(*listing, "--search", "42") == ["[42]"]
+            assert len(await found(*listing, "--search", "42", "--substring")) == 2
+            assert "add: --substring" in (await jobs.dss(*listing, "--search", "4"))[2]
+            assert (await jobs.dss(*listing, "--substring"))[0] == 2
+            for order in (7, 8) if listing == ("queue", "peek") else ():
+                await jobs.finish("reject", reason=f"no card {order}")
+        assert await found("task", "history", "--search", "CARD 8") == ["[142]"]
+        assert len(await found("queue", "peek", "--contains", "o car")) == 2
+
+    with_jobs(scenario)
 
 
 def test_watch__prints_each_change_once_through_a_retry_and_a_failover(serve, capsys, monkeypatch):
@@ -275,7 +375,6 @@ def test_watch__prints_each_change_once_through_a_retry_and_a_failover(serve, ca
         running,
         running,
         (503, {"code": "unavailable", "detail": "no leader"}),
-        (200, TASK | {"state": "retried"}),
         (200, retry),
         (200, {"id": "0-2", "state": "succeeded"}),
     )
@@ -285,15 +384,6 @@ def test_watch__prints_each_change_once_through_a_retry_and_a_failover(serve, ca
 
 
 def test_queue_cancel__fails_if_the_task_has_just_succeeded(serve, capsys):
-    peek = (200, {"items": [TASK]})
-    node = serve({"GET /v1/queues/jobs/messages.*": peek, CANCEL: (200, {"state": "succeeded"})})
+    node = serve({CANCEL: (200, TASK | {"state": "succeeded"})})
     assert run_on(node, "queue", "cancel", "jobs", "0-1") == 1
-    assert "its state is now succeeded" in capsys.readouterr().err
-
-
-def test_interrupt__waits_for_the_heartbeat_that_reports_the_task(serve, monkeypatch):
-    monkeypatch.setattr("dss.cli.queues.activity.REPORT_S", 60)
-    attempt = {"id": "0-1", "deliveries": 1, "task_id": "t", "process": "host:1"}
-    listings = ((200, {"items": items, "missing_nodes": []}) for items in ([], [attempt]))
-    routes = {"GET /v1/queues:running.*": replies(*listings), "POST .*/interrupt": (200, {})}
-    assert run_on(serve(routes), "queue", "interrupt", "jobs", "t") == 0
+    assert "has ended as succeeded" in capsys.readouterr().err
