@@ -28,7 +28,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.queues.task_logs import log_task
 from dss.client.queues.task_status import TaskStatus
-from dss.client_common.task_tracker import REDRIVEN_BACKOFF
+from dss.client.sync.task_tracker import REDRIVEN_BACKOFF
 from dss.dramatiq import activity
 from dss.dramatiq.broker import prefix_of, trackers_of
 

@@ -32,6 +32,14 @@ from dramatiq.worker import Worker, WorkerThread
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import DELAY_MS_MAX
 from dss.base.names import has_dot_segment
+from dss.base.task_ids import (
+    ID_HEADER,
+    KIND_HEADER,
+    RETRY_HEADER,
+    TaskKind,
+    fitting_id,
+    fitting_name,
+)
 from dss.client import sync
 from dss.client.affinity import to_io_thread
 from dss.client.checks import Duration
@@ -54,7 +62,7 @@ from dss.client.queues.snooze import Snooze, snooze_in
 from dss.client.queues.subscription import Subscription
 from dss.client.queues.task_logs import log_task
 from dss.client.queues.task_options import Layouts, UniqueSend, id_text, unique_id_text
-from dss.client_common.task_tracker import ENDS_WITHOUT_RESULT, TaskTracker
+from dss.client.sync.task_tracker import ENDS_WITHOUT_RESULT, TaskTracker
 from dss.dramatiq import activity
 from dss.dramatiq.consumer import DssConsumer, Received, Redelivery
 
@@ -95,6 +103,12 @@ def prefix_of(namespace: str) -> str:
             f"{namespace!r:.60}"
         )
     return f"{namespace}/"
+
+
+@lru_cache(maxsize=4_096)
+def _kind_of(actor_name: str) -> str:
+    """Return an actor's KIND_HEADER. Its results are in a backend, so it has no result TTL."""
+    return TaskKind("dramatiq", 0, fitting_name(actor_name)).header
 
 
 def _is_no_snooze(record: logging.LogRecord) -> bool:
@@ -385,6 +399,18 @@ class DssBroker(Broker):
         is_accepted = self.ask(message.queue_name, accepts, direct=True)
         return finishing.received.key if is_accepted else None
 
+    def _headers_of(self, message: Message[Any]) -> dict[str, str]:
+        headers = {
+            "actor": message.actor_name,
+            ID_HEADER: fitting_id(str(message.message_id)),
+            KIND_HEADER: _kind_of(message.actor_name),
+        }
+        # A cancellation must include the message that replaces a running or a postponed one.
+        current = self._thread.finishing or activity.current_message()
+        if "eta" in message.options or (current and current.message_id == message.message_id):
+            headers[RETRY_HEADER] = "1"
+        return headers
+
     def _send(
         self, message: Message[Any], delay_s: float, full_s: float, unique_id: str | None = None
     ) -> None:
@@ -393,7 +419,8 @@ class DssBroker(Broker):
         In a Dramatiq worker thread, keep retrying while the nodes are unavailable, and for up to
         `full_s` seconds while the queue is full.
         """
-        body, headers = message.encode(), {"actor": message.actor_name}
+        body = message.encode()
+        headers = self._headers_of(message)
         dedup_id = os.urandom(16).hex()  # makes it safe to retry after a lost response
         in_worker = isinstance(threading.current_thread(), WorkerThread)
         deadline_s = clock_s() + full_s
@@ -416,13 +443,13 @@ class DssBroker(Broker):
             return await attempt()
 
         try:
-            sent_id = self.ask(message.queue_name, send, direct=True)
+            self.ask(message.queue_name, send, direct=True)
         except TooLarge:
             if key is None:
                 raise
             # The key counts towards the size limit, and must not fail a message that fits alone.
-            sent_id = self.ask(message.queue_name, partial(send, key=None), direct=True)
-        self._tracker.record(message.message_id, self._prefix + message.queue_name, sent_id)
+            self.ask(message.queue_name, partial(send, key=None), direct=True)
+        self._tracker.record(message.message_id, self._prefix + message.queue_name)
         if unique is not None and unique.match and not unique.may_be_resent:
             unique.log_merge()
         if not in_worker and "pipe_target" in message.options:

@@ -267,7 +267,7 @@ class DssConsumer(Consumer):
                     lambda _: subscription.start(received, final_delivery=has_results)
                 )
             if message.is_lost:
-                raise SkipMessage("its lease was released or has expired")
+                raise SkipMessage("it was cancelled, or its lease was released or has expired")
 
     def skip(self, message: Received) -> None:
         """Record that a middleware has kept the actor from running, as for an expired message."""

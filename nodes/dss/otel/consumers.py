@@ -34,7 +34,7 @@ def patches() -> Iterator[Patch]:
     yield Consumer, "__aexit__", _aexit
     yield BlockingConsumer, "__iter__", _iter
     yield Subscription, "_read_settings", untraced
-    yield QueueRequests, "check_outcomes", untraced
+    yield QueueRequests, "check_level", untraced
     for name in ("receive", "release", "acknowledge", "_settled", "_extend"):
         yield Leases, name, untraced
 

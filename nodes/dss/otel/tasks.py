@@ -14,8 +14,10 @@ from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox import rows
 from dss.client.worker.outbox.relay import Relay
 from dss.client.worker.prepared_calls import PreparedCall
-from dss.client.worker.runner import AnyTask, QueueRunner
+from dss.client.worker.runner import QueueRunner
+from dss.client.worker.settler import Settler
 from dss.client.worker.shared_leases import LeaseKeeper
+from dss.client.worker.verdicts import Failed, Requeued, Retried, Snoozed, Verdict
 from dss.otel import spans
 from dss.otel.messaging import (
     MESSAGE_ID,
@@ -32,12 +34,13 @@ FLUSH_MS: Final = 2_000
 """How long a worker's child process tries to export its last spans. It is below the time after
 which the parent kills the child (KILL_S in worker/processes.py).
 """
-_OUTCOMES: Final = {
-    "ack": "completed",
-    "nack": "retry",
-    "reject": "dead_letter",
-    "release": "requeued",
+_OUTCOMES: Final[dict[type, str]] = {
+    Retried: "retry",
+    Failed: "dead_letter",
+    Requeued: "requeued",
+    Snoozed: "requeued",
 }
+"""The outcome of each verdict that does not complete its message."""
 
 _attempt_span: Final[ContextVar[Span]] = ContextVar("dss-task-span", default=INVALID_SPAN)
 """The span of the message that the current asyncio task processes."""
@@ -50,10 +53,8 @@ def patches() -> Iterator[Patch]:
     yield rows, "encode_message", _encode_row
     yield Relay, "run", untraced
     yield QueueRunner, "_process_message", _process_message
-    yield QueueRunner, "_fail", _fail
-    yield QueueRunner, "_fail_after_threads", _fail_after_threads
-    yield QueueRunner, "_dead_letter", _dead_letter
-    yield QueueRunner, "_settle", _settle
+    yield QueueRunner, "_settle_after_threads", _settle_after_threads
+    yield Settler, "settle", _settle
     yield QueueRunner, "_prepare", untraced
     yield LeaseKeeper, "_keep", untraced
     yield LeaseKeeper, "settle_killed", untraced
@@ -135,44 +136,28 @@ def _open_span() -> Span:
     return span if span.is_recording() else INVALID_SPAN
 
 
-def _fail(fail: Function) -> Function:
-    async def call(
-        self: QueueRunner, message: Message, task: AnyTask, error: BaseException
-    ) -> None:
-        spans.record_exception(_open_span(), error)
-        await fail(self, message, task, error)
-
-    return call
-
-
-def _fail_after_threads(fail: Function) -> Function:
+def _settle_after_threads(settle: Function) -> Function:
     def call(*args: Any) -> None:
         span = _open_span()
         span.set_attribute(OUTCOME, "interrupted")
         spans.set_error(span, "CancelledError")
-        fail(*args)
-
-    return call
-
-
-def _dead_letter(reject: Function) -> Function:
-    async def call(
-        self: QueueRunner, message: Message, reason: str, error: BaseException | None = None
-    ) -> None:
-        if error is None:  # the task did not run; the reason may quote its arguments
-            spans.set_error(_open_span(), "not_runnable")
-        await reject(self, message, reason, error)
+        settle(*args)
 
     return call
 
 
 def _settle(settle: Function) -> Function:
-    async def call(self: QueueRunner, outcome: str, message: Message, **more: Any) -> None:
+    async def call(self: Settler, message: Message, verdict: Verdict, *args: Any) -> None:
         span = _open_span()
-        span.set_attribute(OUTCOME, _OUTCOMES[outcome])
-        if "delay" in more:
-            span.set_attribute("dss.task.retry_delay_s", more["delay"])
-        await settle(self, outcome, message, **more)
+        span.set_attribute(OUTCOME, _OUTCOMES.get(type(verdict), "completed"))
+        if isinstance(verdict, Retried):
+            span.set_attribute("dss.task.retry_delay_s", verdict.delay_s)
+        if isinstance(verdict, Retried | Failed):
+            if verdict.error is None:  # the task did not run; the reason may quote its arguments
+                spans.set_error(span, "not_runnable")
+            else:
+                spans.record_exception(span, verdict.error)
+        await settle(self, message, verdict, *args)
 
     return call
 

@@ -9,8 +9,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
-from dss.base.errors import DssError, Indeterminate
+from dss.base.errors import Conflict, DssError, Indeterminate, Invalid
 from dss.base.heartbeats import SNOOZED_REASON
+from dss.base.levels import TASK_RECORDS_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, REASON_CHARS_MAX, WAIT_MS_MAX
 from dss.client.checks import Duration, check_seconds, check_wait
 from dss.client.clock import clock_s
@@ -219,17 +220,20 @@ class QueueRequests:
         stored = await self.call("queue.change", {"settings": fields})
         without_managed(self.name, stored, fields)
 
-    async def check_outcomes(self) -> None:
-        """Raise Conflict if the nodes are too old for acks that state an outcome.
-
-        On such nodes, a worker would run each task until it has used up its attempts. They also
-        lack task statuses, so a lookup reveals them.
-        """
+    async def check_level(self) -> None:
+        """Raise Conflict if the nodes are too old to keep the records and results of tasks."""
         try:
             # This is no message id, so the lookup does not depend on any partition's leader.
-            await self.call("task.status", {"id": "none", "by": "message"})
+            await self.call("task.status", {"id": "none", "by": "message", "name": "-"})
         except DssError as error:
-            if error.code == "feature_level" or isinstance(error, (Indeterminate, *RETRYABLE)):
+            # A node of release 0.4.0 does not know `name`.
+            if error.code == "feature_level" or isinstance(error, Invalid):
+                raise Conflict(
+                    "feature_level",
+                    f"this worker needs feature level {TASK_RECORDS_LEVEL}. Upgrade all nodes "
+                    "first, remove FEATURE_LEVEL_MAX, and check the level with `dss status`",
+                ) from error
+            if isinstance(error, (Indeterminate, *RETRYABLE)):
                 raise
 
     async def settings(self) -> dict[str, Any]:

@@ -97,7 +97,7 @@ class Subscription:
         self.slots = slots
         self._isolation = None if slots is None else slots.isolation
         self._must_check_nodes = slots is not None
-        """True until a task worker knows that the nodes accept the outcomes in its acks."""
+        """True until a task worker knows that the nodes keep task records."""
         self._may_expire = False
         self._attempts_of = attempts_of or (lambda _: self._max_deliveries)
         self._uses_settings = attempts_of is None
@@ -137,9 +137,7 @@ class Subscription:
 
     async def _receive(self, count: int, wait: Duration | None) -> list[Message]:
         if self._must_check_nodes:
-            check = self.queue.check_outcomes
-            await (retry_during_outage(self.queue.name, check) if wait is None else check())
-            self._must_check_nodes = False
+            await self.check_nodes(wait)
         await self.refresh_settings(wait)
         if self._acks.messages:
             await asyncio.sleep(0)  # The node expects the acks before the receive.
@@ -151,6 +149,12 @@ class Subscription:
                 messages = await self._take_suspect(wait)
             if messages or wait is not None:
                 return messages
+
+    async def check_nodes(self, wait: Duration | None) -> None:
+        """Raise Conflict if the nodes are too old for a task worker."""
+        check = self.queue.check_level
+        await (retry_during_outage(self.queue.name, check) if wait is None else check())
+        self._must_check_nodes = False
 
     async def refresh_settings(self, wait: Duration | None) -> None:
         """Read the queue's settings if they are stale, unless the consumer is idle."""

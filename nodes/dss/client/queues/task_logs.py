@@ -8,6 +8,7 @@ import msgspec
 
 from dss.base.limits import HEARTBEAT_CHARS_MAX
 from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START, OUTBOX_HEADER
+from dss.base.task_ids import ID_HEADER
 from dss.client.queues.messages import Message
 
 _MALFORMED: Final = (msgspec.DecodeError, ValueError, LookupError, TypeError, RecursionError)
@@ -37,12 +38,18 @@ def label_of(queue: str, message: Message) -> TaskLabel:
         task_id = task_id_of(message)
     else:
         name = message.headers.get("task") or message.headers.get("actor")
-        task_id = _id_in_envelope(message.body_bytes, message.headers) or message.id
+        task_id = (
+            message.headers.get(ID_HEADER)
+            or _id_in_envelope(message.body_bytes, message.headers)
+            or message.id
+        )
     return TaskLabel(name if isinstance(name, str) else None, task_id, queue, message.id)
 
 
 def task_id_of(message: Message) -> str:
     """Return the id that the sender of a `Worker` or Django task got."""
+    if task_id := message.headers.get(ID_HEADER):
+        return task_id
     if DJANGO_HEADER in message.headers:
         with suppress(*_MALFORMED):
             return str(msgspec.json.decode(message.headers[DJANGO_HEADER])["id"])

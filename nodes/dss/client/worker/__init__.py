@@ -27,6 +27,9 @@ Sending tasks:
 
 Running tasks:
 
+* `executor.py`: runs an attempt, and returns one of the values in `verdicts.py`.
+* `settler.py`: reports that value to the queue.
+* `task_leases.py`: the leases of tasks, and the interface to a parent process that can kill them.
 * `attempts.py`: one attempt, and the threads and subprocesses that can outlive it.
 * `capacity.py`: counts the free task slots, and decides when to recycle the process.
 * `forced_stops.py`: the reasons for which a stopping worker cuts off its tasks.

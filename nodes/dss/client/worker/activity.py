@@ -6,7 +6,6 @@ from typing import Final
 
 from dss.base.tasks import TaskSet
 from dss.client.queues.heartbeat import Running
-from dss.client.queues.task_logs import task_id_of
 from dss.client.worker.attempts import Attempt
 
 _IN_THREAD: Final = (
@@ -19,10 +18,11 @@ def describe(
     attempt: Attempt, job: asyncio.Task[None] | None, can_stop: bool, tasks: TaskSet
 ) -> Running:
     """Describe an attempt. A request to stop its thread runs in `tasks`."""
-    message, task_id = attempt.message, task_id_of(attempt.message)
+    message = attempt.message
+    task_id = "" if attempt.task_id == message.id else attempt.task_id
     return Running(
         message, attempt.began_s, partial(_interrupt, attempt, job) if can_stop else _IN_THREAD,
-        attempt.name, "" if task_id == message.id else task_id, attempt.is_cancelled,
+        attempt.name, task_id, attempt.is_cancelled,
         progress_json=attempt.progress_json, request_stop=partial(_request_stop, attempt, tasks),
     )  # fmt: skip
 
@@ -34,5 +34,5 @@ def _request_stop(attempt: Attempt, tasks: TaskSet) -> None:
 
 
 def _interrupt(attempt: Attempt, job: asyncio.Task[None] | None) -> bool:
-    attempt.is_cancelled = job is not None and job.cancel()
+    attempt.is_cancelled = job is not None and not attempt.has_returned and job.cancel()
     return attempt.is_cancelled

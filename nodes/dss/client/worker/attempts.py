@@ -8,7 +8,7 @@ import asyncio
 import atexit
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError, Executor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
@@ -18,6 +18,7 @@ from weakref import WeakSet
 
 from dss.client.clock import clock_s
 from dss.client.queues.messages import Message
+from dss.client.queues.task_logs import task_id_of
 from dss.client.worker.threads import Threads
 from dss.client_common.processes.table import Process, read_proc_file
 from dss.client_common.processes.tasks import Subprocesses
@@ -48,6 +49,15 @@ class Attempt:
         self.name = name
         self.queue = queue
         self.message = message
+        self.task_id = task_id_of(message)
+        self.result_fields: Mapping[str, Any] | None = None
+        """What the task's framework stores in the result, beside the return value."""
+        self.has_returned = False
+        """True once the function has returned, so that it is too late to cancel it."""
+        self.is_ctrl_c = False
+        """True if Ctrl-C has interrupted the function. That must also end the program."""
+        self.is_left_running = False
+        """True if a shutdown has cut the task off, and a thread still ran its code."""
         self.began_s = clock_s()
         self.loop = asyncio.get_running_loop()
         self.loop_thread = threading.get_ident()
@@ -93,6 +103,10 @@ class Attempt:
         with self._mutex:
             self._abandoned = True
         _abandoned.add(self)
+
+    @property
+    def has_timed_out(self) -> bool:
+        return self.timeout is not None and self.timeout.expired()
 
     @property
     def has_threads(self) -> bool:

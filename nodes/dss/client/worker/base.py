@@ -21,11 +21,11 @@ from dss.client.errors import Closed
 from dss.client.json_text import json_text
 from dss.client.keywords import WorkerKeywords
 from dss.client.queues.deferrals import UNKNOWN_RETRIES
-from dss.client.queues.leases import Leases, retry_during_outage
+from dss.client.queues.leases import retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import apply_settings
-from dss.client.worker.attempts import current_attempt
+from dss.client.worker.attempts import Attempt, current_attempt
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.child_schedules import ChildSchedules
 from dss.client.worker.cron import Cron
@@ -45,6 +45,7 @@ from dss.client.worker.runner import WorkerContext, run_queues
 from dss.client.worker.schedules import Schedule, Schedulers
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, SharedLeases, TimeLimit
+from dss.client.worker.task_leases import TaskLeases
 from dss.client.worker.undeclared_queues import UndeclaredQueues
 
 QUEUE: Final = "tasks"
@@ -54,7 +55,7 @@ s, which leaves 5 s for requeueing unfinished tasks.
 """
 STOP_POLL_S: Final = 0.1
 """How often a worker checks for `stop` while it waits to apply its `queue_settings`."""
-LATE_RETRIES_MAX: Final = 18
+LATE_RETRIES_MAX: Final = 19
 """The most retries that fit the default `max_deliveries`, which only a starting worker raises."""
 
 RunOnClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
@@ -269,10 +270,12 @@ class WorkerBase[C]:
     @property
     def message(self) -> Message:
         """The queue message that the current task is processing. Retries have the same `id`."""
-        attempt = current_attempt.get()
-        if attempt is None:
-            raise Invalid("no task runs here: worker.message is for functions that a worker calls")
-        return attempt.message
+        return _attempt("message").message
+
+    @property
+    def task_id(self) -> str:
+        """The id of the current task, which its sender got. Retries and reruns keep it."""
+        return _attempt("task_id").task_id
 
     def stop(self) -> None:
         """Start a graceful shutdown from any thread, as SIGTERM does. A second call forces it."""
@@ -352,7 +355,6 @@ class WorkerBase[C]:
             self._options,
             self._hooks,
             capacity,
-            client.cache,
             Reporter(client._locks.pool._name),
             self._framework,
             relays.lag,
@@ -397,7 +399,8 @@ class WorkerBase[C]:
         self._health.watch_loop()
         await self._apply_queue_settings(client)
         queues = [
-            Leases(requests_of(client.queue(name)), self._options.lease_s) for name in self.queues
+            TaskLeases(requests_of(client.queue(name)), self._options.lease_s)
+            for name in self.queues
         ]
         stopping, force_stop = asyncio.Event(), ForcedStop()
 
@@ -485,6 +488,13 @@ class WorkerBase[C]:
                 await parent.run_child(partial(run_queues, queues, context))
         finally:
             await relays.end()
+
+
+def _attempt(attribute: str) -> Attempt:
+    attempt = current_attempt.get()
+    if attempt is None:
+        raise Invalid(f"no task runs here: worker.{attribute} is for functions that a worker calls")
+    return attempt
 
 
 def _too_late(subject: str, reason: str) -> Invalid:

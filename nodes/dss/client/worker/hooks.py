@@ -16,6 +16,7 @@ from typing import Any
 
 from dss.base.errors import Invalid
 from dss.client.queues.messages import Message
+from dss.client.queues.task_logs import task_id_of
 from dss.client.signatures import signature_of
 from dss.client.worker.attempts import Attempt
 from dss.client.worker.django_connections import (
@@ -50,6 +51,11 @@ class TaskCall:
     """The name of the queue that the message came from."""
     message: Message
     """The queue message."""
+
+    @property
+    def task_id(self) -> str:
+        """The id that the task's sender got."""
+        return task_id_of(self.message)
 
 
 class Hooks:

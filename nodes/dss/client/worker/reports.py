@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from dss.base.limits import NAME_BYTES_MAX, TRACEBACK_CHARS_MAX
+from dss.client.queues.error_groups import leaves_of
 from dss.client.worker.tracebacks import format_traceback, shorten_traceback
 
 
@@ -39,6 +40,9 @@ class Reporter:
         elif error is not None:
             # The text often differs for each message, and nodes store equal tracebacks only once.
             stack = format_traceback(error, TRACEBACK_CHARS_MAX, with_text=False).rstrip()
+            kind = type(leaves_of(error)[0])
+            path = _sendable(f"{kind.__module__}.{kind.__qualname__}")
+            more["exception"] = path.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
         identity = {"worker": self._name, "host": self._host, "pid": os.getpid()}
         return {"traceback": stack, **identity, **more}
 

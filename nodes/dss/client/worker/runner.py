@@ -4,37 +4,29 @@ The worker receives only as many messages as it can start at once, so that no me
 long task while other workers are idle.
 
 A worker has one `QueueRunner` for each of its queues, and they share the task slots of the process
-(queues/slots.py).
+(queues/slots.py). For each attempt, the runner gets a verdict from its `Executor`, and passes it to
+its `Settler`.
 """
 
 import asyncio
 import logging
-import signal
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
-from dss.base.heartbeats import OutboxLag, Outcome, unknown_task_reason
-from dss.base.limits import QUEUE_DELIVERIES_MAX
-from dss.base.task_formats import CANCELLED_REASON
+from dss.base.errors import DssError, Invalid, NotFound
+from dss.base.heartbeats import OutboxLag, unknown_task_reason
 from dss.base.tasks import TaskSet, supervised
-from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
-from dss.client.errors import RETRYABLE
-from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer, defer_foreign
-from dss.client.queues.error_groups import leaves_of
 from dss.client.queues.heartbeat import Sample
-from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
+from dss.client.queues.leases import retry_during_outage
 from dss.client.queues.messages import Message
-from dss.client.queues.requests import Ending
 from dss.client.queues.settings import apply_settings, create_queue, without_managed
-from dss.client.queues.snooze import pauses_in, snooze_in
 from dss.client.queues.subscription import Request, Subscription
-from dss.client.queues.task_logs import TaskLabel, label_of, log_task, task_id_of
+from dss.client.queues.task_logs import TaskLabel, label_of, log_task
 from dss.client.worker.activity import describe
 from dss.client.worker.attempts import (
     SHUTDOWN_GRACE_S,
@@ -44,26 +36,20 @@ from dss.client.worker.attempts import (
 )
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.declared_settings import refuse_dead_letters
-from dss.client.worker.django_connections import django_has_databases, fresh_connections
-from dss.client.worker.errors import Reject, is_rejection, is_retry_request, retry_delay_s
-from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, grace_over_reason
+from dss.client.worker.executor import CLEANUP_S, THREAD_POLL_S, Executor
+from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, Shutdown
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions
-from dss.client.worker.reports import Failure, Reporter, failure_listeners
-from dss.client.worker.results import check_may_store, outcome_of, store_error, store_value
-from dss.client.worker.sending import SendableTask
-from dss.client.worker.shared_leases import SharedLeases
-from dss.client.worker.tasks import timeout_reason
-from dss.client.worker.threads import Threads
+from dss.client.worker.reports import Reporter
+from dss.client.worker.settler import Settler
+from dss.client.worker.task_leases import TaskLeases
+from dss.client.worker.tasks import TaskBase
+from dss.client.worker.verdicts import Failed, Verdict
 
 PROGRESS_S: Final = 10.0
 """The interval between progress log lines. A line is logged only if something has changed."""
-CLEANUP_S: Final = 5.0
-"""How long a task gets to clean up after the shutdown or its timeout has cancelled it."""
-THREAD_POLL_S: Final = 0.05
-"""How often the worker checks whether the threads of a cancelled task have ended."""
 
-AnyTask = SendableTask[..., Any]
+AnyTask = TaskBase[..., Any]
 
 _log = logging.getLogger("dss.worker")
 
@@ -84,16 +70,6 @@ def _call_of(message: Message) -> _Call | None:
     return None
 
 
-def _deliveries_for(task: AnyTask) -> int:
-    """Return the `max_deliveries` that a task needs.
-
-    A task with results needs one more than its attempts. If its worker dies in the last attempt,
-    another worker must receive the message to store the failure.
-    """
-    policy = task.retry_policy
-    return min(1 + policy.retries + (policy.result_ttl is not None), QUEUE_DELIVERIES_MAX)
-
-
 class WorkerContext(NamedTuple):
     """The state that the queue runners of one process share."""
 
@@ -101,7 +77,6 @@ class WorkerContext(NamedTuple):
     options: WorkerOptions
     hooks: Hooks
     capacity: Capacity
-    cache: Cache
     reporter: Reporter
     framework: str = "worker"
     outbox_lag: Callable[[], OutboxLag | None] = lambda: None
@@ -110,14 +85,14 @@ class WorkerContext(NamedTuple):
 
 
 async def run_queues(
-    queues: Sequence[Leases],
+    queues: Sequence[TaskLeases],
     context: WorkerContext,
     stopping: asyncio.Event,
     force_stop: ForcedStop,
 ) -> None:
     """Process the messages of all queues, with one runner each. An error in one stops them all."""
 
-    async def run(leases: Leases) -> None:
+    async def run(leases: TaskLeases) -> None:
         try:
             runner = QueueRunner(leases, context, only_queue=len(queues) == 1)
             await runner.until(stopping, force_stop)
@@ -135,36 +110,34 @@ async def run_queues(
 class QueueRunner:
     """One run of a worker on one queue, from its start to the end of its graceful shutdown."""
 
-    def __init__(self, leases: Leases, context: WorkerContext, *, only_queue: bool) -> None:
+    def __init__(self, leases: TaskLeases, context: WorkerContext, *, only_queue: bool) -> None:
         self._queue = leases.queue
-        self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter, *_ = context
+        options = context.options
+        self._tasks = context.tasks
+        self._capacity = context.capacity
         self._outbox_lag = context.outbox_lag
         self._framework = context.framework
         self._on_ready = context.on_ready
-        self._has_own_process = isinstance(leases, SharedLeases) and options.slots == 1
-        """True if killing a task's process affects no other task."""
         self._concurrency = options.slots
         self._grace = options.grace_s
         self._requeues_on_shutdown = options.requeue_on_shutdown
         self._unknown_retries = options.unknown_retries
         self._settings = options.settings_of(self._queue.name)
         self._leases = leases
-        leases.usual_ending = Ending("succeeded")
         self._stops = TaskSet()
         self._subscription = Subscription(
             leases, self._capacity.slots, self._attempts_of, reads_limits=not only_queue
         )
-        self._threads = Threads()
+        self._shutdown = Shutdown(self._grace)
+        self._executor = Executor(
+            self._subscription, leases, context.hooks, self._shutdown, options.slots
+        )
+        self._settler = Settler(self._subscription, context.reporter, self._shutdown)
         self._jobs: dict[asyncio.Task[None], Message] = {}
         self._running: dict[str, Attempt] = {}
         """The task attempts in progress, by their message's receipt. This includes cancelled
         attempts whose threads have not ended.
         """
-        self._grace_over = False
-        """True once the grace period is over, so a cancellation now comes from the shutdown."""
-        self._cut_off_reason = grace_over_reason(self._grace)
-        self._done = 0
-        self._failed = 0
 
     async def until(self, stopping: asyncio.Event, force_stop: ForcedStop) -> None:
         """Process messages until `stopping` is set, then shut down gracefully.
@@ -188,7 +161,7 @@ class QueueRunner:
             await asyncio.wait((receiving, stopped))  # messages that arrive late are released
             self._capacity.slots.drain()
             if cancelled:
-                self._cut_off_reason = RUN_CANCELLED
+                self._shutdown.reason = RUN_CANCELLED
             try:
                 await self._finish(0.0 if cancelled else self._grace, force_stop)
                 if not cancelled:
@@ -208,7 +181,7 @@ class QueueRunner:
         except NotFound:
             await create_queue(self._queue, self._settings)
             settings = await self._queue.settings()
-        needed = max(map(_deliveries_for, self._tasks.values()), default=1)
+        needed = 1 + max([task.retry_policy.retries for task in self._tasks.values()], default=0)
         raised = {"max_deliveries": needed} if settings["max_deliveries"] < needed else {}
         if without_managed(self._queue.name, settings, raised):
             await self._queue.create(max_deliveries=needed)
@@ -218,10 +191,8 @@ class QueueRunner:
         installation = self._queue.installation
         resets = installation.resets
         await retry_during_outage(self._queue.name, self._prepare)
+        await self._subscription.check_nodes(None)
         self._subscription.heartbeats.start(self._sample)
-        own_tasks = [task for task in self._tasks.values() if task.queue == self._queue.name]
-        if any(task.retry_policy.result_ttl is not None for task in own_tasks):
-            await check_may_store(self._cache, self._queue.name)
         _log.info(
             "worker of queue %r: up to %d at a time of %s",
             self._queue.name, self._concurrency, ", ".join(self._tasks) or "no tasks",
@@ -257,24 +228,31 @@ class QueueRunner:
                 self._subscription.release(*messages)
 
     async def _start_each(self, messages: deque[Message]) -> None:
-        """Start each message's task, and record the attempts at the node.
+        """Start a job for each message, and record the starts that need not wait for the node.
 
-        An `async def` task may block the loop or crash before the next one starts. Each start is
-        therefore sent separately, together with the acks of the tasks that have finished.
+        An `async def` task may block the loop or crash before the next one starts. Each such start
+        is therefore sent separately, together with the acks of the tasks that have finished.
         """
         while messages and not self._capacity.is_recycled:
-            call = _call_of(messages[0])
+            message = messages[0]
+            call = _call_of(message)
             task = None if call is None else self._tasks.get(call.name)
             start = None
-            if task is not None and not self._subscription.is_exhausted(messages[0]):
-                start = self._subscription.record_start(messages[0])
-            is_async = task is not None and task.is_async
-            if is_async and await self._subscription.flush():
-                start = None
+            is_async = False
+            is_recorded = (
+                task is not None
+                and message.tries <= task.retry_policy.retries
+                and self._leases.is_fresh(message, clock_s())
+            )
+            if task is not None and is_recorded:
+                start = self._subscription.record_start(message)
+                is_async = task.is_async
+                if is_async and await self._subscription.flush():
+                    start = None
             if not self._capacity.is_recycled:
-                message = messages.popleft()
+                messages.popleft()
                 self._capacity.received -= 1
-                self._start(message, self._process_message(message, call, start))
+                self._start(message, self._process_message(message, call, start, is_recorded))
             if is_async:
                 await asyncio.sleep(0)
 
@@ -308,10 +286,10 @@ class QueueRunner:
             all_done.cancel()
             forced.cancel()
             if force_stop.is_set():
-                self._cut_off_reason = force_stop.reason
-        self._grace_over = True
+                self._shutdown.reason = force_stop.reason
+        self._shutdown.is_grace_over = True
         for attempt in self._running.values():
-            was_ending = attempt.is_cancelled or _has_timed_out(attempt)
+            was_ending = attempt.is_cancelled or attempt.has_timed_out
             attempt.is_requeued = self._requeues_on_shutdown and not was_ending
         self._cancel(settling=False)
         await self._wait_for_jobs()
@@ -346,11 +324,11 @@ class QueueRunner:
         self._cancel(settling=True)  # `Leases.end` retries their settlements once
         for attempt in self._running.values():
             # A child's parent requeues the message as soon as the child has ended.
-            if attempt.is_requeued and not isinstance(self._leases, SharedLeases):
+            if attempt.is_requeued and not self._leases.has_parent:
                 release = partial(self._release_running, attempt.message)
                 self._queue.channel.last_requests.append(release)
         await self._subscription.end(running=self._running.keys())
-        self._threads.close()
+        self._executor.close()
         _log.info("worker of queue %r has stopped: %s", self._queue.name, self._progress())
         for attempt in self._running.values():
             log_task(
@@ -372,7 +350,7 @@ class QueueRunner:
         delay_ms = round(1_000 * self._leases.seconds)
         with suppress(DssError):
             await self._queue.settle(
-                "release", [message], True, delay_ms=delay_ms, reason=self._cut_off_reason
+                "release", [message], True, delay_ms=delay_ms, reason=self._shutdown.reason
             )
 
     def _cancel(self, *, settling: bool) -> None:
@@ -391,68 +369,90 @@ class QueueRunner:
         return label_of(self._queue.name, message)
 
     async def _process_message(
-        self, message: Message, call: _Call | None, start: Request | None
+        self, message: Message, call: _Call | None, start: Request | None, is_recorded: bool
     ) -> None:
-        """Run a message's task, once the request `start` has recorded the attempt."""
+        """Run a message's task, and settle the message.
+
+        Args:
+            start: the request that records the start, unless it is known to have been sent.
+            is_recorded: False if the start is yet to be recorded.
+        """
         try:
-            if call is not None and start is not None:
-                is_last = message.tries == 1 + self._tasks[call.name].retry_policy.retries
-                if is_last or not await self._subscription.flush():
-                    await asyncio.shield(start)
+            if start is not None and not await self._subscription.flush():
+                await asyncio.shield(start)
             if not await self._subscription.is_leased(message):
+                self._leases.drop(message)
+                return
+            prepared = await self._prepare_call(message, call)
+            if not isinstance(prepared, TaskCall):
+                if prepared is not None:
+                    await self._settler.settle(message, prepared, None)
+                return
+            # Validators and other tasks take time, in which a user may have cancelled this one.
+            may_start = is_recorded and self._leases.is_fresh(message, clock_s())
+            if not (may_start or await self._subscription.start(message)):
                 return
         except DssError as error:
             text = "%s of queue %r was not started: %s"
             log_task(_log, logging.ERROR, self._label(message), text, self._queue.name, error)
             self._leases.drop(message)
             return
+        task = self._tasks[prepared.name]
+        attempt = self._running[message.receipt] = Attempt(
+            task.name, prepared.queue, message, self._subscription.heartbeats.hurry
+        )
+        current_attempt.set(attempt)
+        verdict = await self._executor.run(task, prepared, attempt)
+        if attempt.is_left_running:
+            self._settle_after_threads(attempt, verdict)
+            return
+        self._end_attempt(message)
+        await self._settler.settle(message, verdict, attempt)
+        if attempt.is_ctrl_c:
+            raise KeyboardInterrupt from None
+
+    async def _prepare_call(self, message: Message, call: _Call | None) -> TaskCall | Failed | None:
+        """Convert a message's arguments. Return None if it has been left for another worker."""
         if call is None:
             if await defer_foreign(self._leases, message, "Worker or Django"):
-                return
+                return None
             schema = '{"task": "name", "args": […], "kwargs": {…}}'
-            await self._dead_letter(message, f"not a task: its body is not {schema}")
-            return
+            return Failed(f"not a task: its body is not {schema}")
         try:
             task = self._task_named(call.name)
             if task.is_async or not task.arguments_run_user_code:
                 args, kwargs = task.arguments(call.args, call.kwargs, call.hints)
             else:
-                args, kwargs = await self._in_thread(
+                args, kwargs = await self._executor.in_thread(
                     task.arguments, call.args, call.kwargs, call.hints
                 )
-                if not await self._subscription.is_leased(message):  # Validators may be slow.
-                    return
         except Invalid as error:
-            self._subscription.undo_start(message)
-            problem = unknown_task_reason(call.name)
-            remedy = "Start a worker that runs it"
-            if call.name in self._tasks:
-                problem = f"wrong arguments: {error!s:.500}"
-                remedy = (
-                    "If the arguments are invalid or out of date, send the task again with "
-                    "others. If other code accepts them, start a worker with that code"
-                )
-            if not await defer(self._leases, message, problem, self._unknown_retries):
-                advice = f"{remedy}, then: dss queue redrive {self._queue.name}"
-                await self._dead_letter(message, f"{error!s:.500}. {advice}")
-            return
+            return await self._defer(message, call.name, error)
         if self._subscription.is_exhausted(message):
-            await self._dead_letter(
-                message,
+            return Failed(
                 f"{task.name}: its worker crashed, was stopped or lost the lease in the last of "
                 f"{message.tries - 1} attempts",
+                is_exhausted=True,
             )
-            return
-        await self._attempt(task, TaskCall(task.name, args, kwargs, self._queue.name, message))
+        return TaskCall(task.name, args, kwargs, self._queue.name, message)
 
-    async def _in_thread[T](self, function: Callable[..., T], *args: Any) -> T:
-        """Call a function that runs validators or serializers, which may block or use Django."""
-
-        def call() -> T:
-            with fresh_connections() if django_has_databases() else nullcontext():
-                return function(*args)
-
-        return await self._threads.run(call)  # type: ignore[no-any-return]
+    async def _defer(self, message: Message, name: str, error: Invalid) -> Failed | None:
+        """Leave a call that this worker cannot make to others, unless they have had their turn."""
+        self._subscription.undo_start(message)
+        problem = unknown_task_reason(name)
+        remedy = "Start a worker that runs it"
+        if name in self._tasks:
+            problem = f"wrong arguments: {error!s:.500}"
+            remedy = (
+                "If the arguments are invalid or out of date, send the task again with "
+                "others. If other code accepts them, start a worker with that code"
+            )
+        if await defer(self._leases, message, problem, self._unknown_retries):
+            return None
+        return Failed(
+            f"{error!s:.500}. {remedy}, then: dss queue redrive {self._queue.name}",
+            is_exhausted=self._subscription.is_exhausted(message),
+        )
 
     def _task_named(self, name: str) -> AnyTask:
         if name not in self._tasks:
@@ -460,246 +460,27 @@ class QueueRunner:
             raise Invalid(f"no task {name!r:.100} in this worker, which has {known:.380}")
         return self._tasks[name]
 
-    async def _attempt(self, task: AnyTask, call: TaskCall) -> None:
-        message = call.message
-        attempt = self._running[message.receipt] = Attempt(
-            task.name, call.queue, message, self._subscription.heartbeats.hurry
-        )
-        current_attempt.set(attempt)
-        try:
-            if isinstance(self._leases, SharedLeases):
-                self._leases.publish_start(message)
-            subprocesses = attempt.subprocesses
-            with (
-                self._time_limit(task, message),
-                subprocesses.tracking(),
-                subprocesses.marking() if self._has_own_process else nullcontext(),
-            ):
-                value = await self._hooks.run_task(task, call, attempt, self._threads)
-            if attempt.is_cancelled:
-                attempt.raise_if_interrupted()
-        except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception
-            if asyncio._get_running_loop() is not attempt.loop:
-                raise  # the loop has closed, and this coroutine is being garbage-collected
-            if attempt.is_cancelled:
-                await self._end_cancelled(attempt, task)
-                return
-            if self._grace_over:
-                attempt.abandon()
-                await attempt.stop_subprocesses(SHUTDOWN_GRACE_S)
-                if attempt.has_threads:
-                    self._fail_after_threads(attempt, task)
-                    return
-            elif _has_timed_out(attempt):
-                await attempt.stop_subprocesses()
-            self._end_attempt(message)
-            snooze = snooze_in(error)
-            for other in pauses_in(error):
-                if other is not snooze:
-                    pausing = self._subscription.try_pause(message, other)
-                    await self._confirmed(self._subscription.spawn(pausing))
-            if snooze:
-                self._count(attempt, "snoozed", str(snooze))
-                await self._confirmed(self._subscription.snooze(message, snooze))
-                return
-            await self._fail_or_requeue(attempt, task, error)
-            if task.is_async and (interrupt := _ctrl_c_in(error)):
-                raise interrupt from None
-        else:
-            self._end_attempt(message)
-            await self._succeed(attempt, task, value)
-
-    async def _end_cancelled(self, attempt: Attempt, task: AnyTask) -> None:
-        """Store the failure of a task that a user has cancelled. Ack it once its code has ended."""
-        message = attempt.message
-        log_task(_log, logging.WARNING, self._label(message), "%s was cancelled")
-        attempt.abandon()
-        self._count(attempt, "cancelled")
-        with suppress(asyncio.CancelledError):  # A shutdown must not requeue it.
-            if attempt.has_threads and self._has_own_process:
-                assert isinstance(self._leases, SharedLeases)
-                await self._subscription.heartbeats.end()
-                await self._leases.await_kill(message, task.name, task.retry_policy.result_ttl)
-            await attempt.stop_subprocesses()
-            await self._store_failure(message, CANCELLED_REASON)
-            while attempt.has_threads:  # noqa: ASYNC110 (threads have no event to await)
-                await asyncio.sleep(THREAD_POLL_S)
-        await attempt.stop_subprocesses()  # Its threads may have started further ones.
-        self._end_attempt(message)
-        self._leases.end_as(message, Ending("cancelled"))
-        await self._settle("ack", message)
-
-    def _time_limit(self, task: AnyTask, message: Message) -> AbstractContextManager[None]:
-        """Return a context in which the parent process enforces the timeout of a `def` task.
-
-        The timeout of an `async def` task excludes its hooks, so its `Attempt` gets the context.
-        """
-        if task.retry_policy.timeout is None:
-            return nullcontext()
-        if isinstance(self._leases, SharedLeases):
-            if not task.is_async:
-                return self._leases.time_limit(message, task.name, task.retry_policy)
-            limit = self._leases.time_limit(message, task.name, task.retry_policy, CLEANUP_S)
-            self._running[message.receipt].time_limit = limit
-        elif not task.is_async:
-            text = "%s runs without its timeout, which needs `processes`"
-            log_task(_log, logging.WARNING, self._label(message), text)
-        return nullcontext()
-
     def _end_attempt(self, message: Message) -> None:
         del self._running[message.receipt]
         self._capacity.count_attempt()
 
-    async def _succeed(self, attempt: Attempt, task: AnyTask, value: Any) -> None:
-        """Store the result before the ack, so that a crash in between cannot lose it."""
-        message = attempt.message
-        if (ttl_s := task.retry_policy.result_ttl) is not None:
-            try:
-                if task.is_async or not task.result_runs_user_code(value):
-                    outcome = outcome_of(task, value)
-                else:
-                    outcome = await self._in_thread(outcome_of, task, value)
-                await self._store(message, store_value, outcome, ttl_s)
-            except Exception as error:  # a retry would repeat the task's effects, and fail again
-                failure = Reject(f"the task ran, but its result was not stored: {reason_of(error)}")
-                await self._fail(attempt, task, failure.with_traceback(error.__traceback__))
-                return
-        self._done += 1
-        self._count(attempt, "succeeded")
-        await self._settle("ack", message)
-
-    async def _store(
-        self, message: Message, store: Callable[..., Awaitable[None]], outcome: Any, ttl_s: float
-    ) -> None:
-        """Store an outcome. While the cache is unavailable, keep the message leased and retry."""
-        delay_s = 0.0
-        while True:
-            try:
-                await asyncio.sleep(delay_s)
-                return await store(self._cache, self._queue.name, message.id, outcome, ttl_s)
-            except (Indeterminate, *RETRYABLE) as outage:
-                text = "waiting for the cache, to store the result of %s: %s"
-                log_task(_log, logging.WARNING, self._label(message), text, outage)
-                delay_s = OUTAGE_S
-            except asyncio.CancelledError:  # see `_settle`
-                if self._grace_over:
-                    raise
-
-    def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
-        """Settle a cancelled task's message, once no thread runs the task's code.
+    def _settle_after_threads(self, attempt: Attempt, verdict: Verdict) -> None:
+        """Settle the message of a task that was cut off, once no thread runs the task's code.
 
         That may be after the worker's main loop has returned.
         """
         if attempt.has_threads:
-            attempt.loop.call_later(THREAD_POLL_S, self._fail_after_threads, attempt, task)
+            attempt.loop.call_later(THREAD_POLL_S, self._settle_after_threads, attempt, verdict)
             return
 
-        async def fail() -> None:
+        async def settle() -> None:
             await attempt.stop_subprocesses(SHUTDOWN_GRACE_S)  # The threads may have started more.
             self._end_attempt(attempt.message)
-            await self._fail_or_requeue(attempt, task, asyncio.CancelledError())
+            await self._settler.settle(attempt.message, verdict, attempt)
 
-        self._start(attempt.message, fail())
-
-    async def _fail_or_requeue(self, attempt: Attempt, task: AnyTask, error: BaseException) -> None:
-        if not attempt.is_requeued or is_rejection(error):
-            await self._fail(attempt, task, error)
-            return
-        message, reason = attempt.message, self._cut_off_reason
-        self._count(attempt, "retried", reason)
-        text = "%s is requeued without using up an attempt: %s"
-        log_task(_log, logging.WARNING, self._label(message), text, reason)
-        await self._settle("release", message, reason=reason)
-
-    async def _fail(self, attempt: Attempt, task: AnyTask, error: BaseException) -> None:
-        self._failed += 1
-        message = attempt.message
-        tries, attempts = message.tries, 1 + task.retry_policy.retries
-        reason = self._reason(task, error)
-        if tries >= attempts or is_rejection(error):
-            self._count(attempt, "failed", reason)
-            await self._dead_letter(message, reason, error)
-            return
-        self._count(attempt, "retried", reason)
-        requested = is_retry_request(error)
-        usual_s = 0.0 if self._grace_over else task.retry_policy.backoff_s(tries)
-        backoff_s = retry_delay_s(error, usual_s)
-        log_task(
-            _log, logging.INFO if requested else logging.WARNING, self._label(message),
-            "%s failed, attempt %d of %d, retry in %.1f s: %s", tries, attempts, backoff_s, reason,
-            error=None if requested else error,
-        )  # fmt: skip
-        self._notify(message, reason, error, is_final=False)
-        report = self._reporter.report(error)
-        await self._settle("nack", message, delay=backoff_s, reason=reason, report=report)
-
-    def _reason(self, task: AnyTask, error: BaseException) -> str:
-        if self._grace_over:
-            return self._cut_off_reason
-        attempt = current_attempt.get()
-        if attempt and _has_timed_out(attempt) and _is_timeout(error) and task.retry_policy.timeout:
-            return timeout_reason(task.retry_policy.timeout)
-        return reason_of(error) + task.advice_for(error)
-
-    async def _dead_letter(
-        self, message: Message, reason: str, error: BaseException | None = None
-    ) -> None:
-        log_task(
-            _log, logging.ERROR, self._label(message),
-            "%s is a dead letter of queue %r now: %s", self._queue.name, reason, error=error,
-        )  # fmt: skip
-        self._notify(message, reason, error, is_final=True)
-        await self._store_failure(message, reason)
-        if error is None and self._subscription.is_exhausted(message):
-            report = {"exhausted": True}  # the last attempt has failed in another process
-        else:
-            is_exhausted = error is not None and not is_rejection(error)
-            report = self._reporter.report(error, exhausted=is_exhausted)
-        await self._settle("reject", message, reason=reason, report=report)
-
-    def _notify(
-        self, message: Message, reason: str, error: BaseException | None, *, is_final: bool
-    ) -> None:
-        for listener in failure_listeners:
-            listener(Failure(self._queue.name, message.id, reason, error, is_final))
-
-    async def _store_failure(self, message: Message, reason: str) -> None:
-        task = self._task_of(message)
-        if task is not None and (ttl_s := task.retry_policy.result_ttl) is not None:
-            try:
-                await self._store(message, store_error, reason, ttl_s)
-            except DssError as refusal:
-                text = "the failure of %s was not stored: %s"
-                log_task(_log, logging.ERROR, self._label(message), text, refusal)
-
-    async def _settle(
-        self, outcome: Literal["ack", "nack", "reject", "release"], message: Message, **more: Any
-    ) -> None:
-        """Settle the message. Keep waiting if cancelled, until the shutdown deadline.
-
-        User code may cancel its own asyncio task, and the cancellation may arrive after the task
-        function has returned. The message must keep its slot until a node has responded.
-        """
-        if outcome == "ack":
-            request = self._subscription.ack(message)
-        else:
-            request = self._subscription.fail(outcome, message, **more)
-        await self._confirmed(request)
-
-    async def _confirmed(self, request: Request) -> None:
-        while not request.done():
-            try:
-                await asyncio.shield(request)
-            except asyncio.CancelledError:
-                if self._grace_over:
-                    raise
+        self._start(attempt.message, settle())
 
     # --- progress ---------------------------------------------------------------------------
-
-    def _count(self, attempt: Attempt, outcome: Outcome, reason: str = "") -> None:
-        self._subscription.heartbeats.finish(
-            attempt.name, task_id_of(attempt.message), attempt.began_s, outcome, reason
-        )
 
     def _sample(self) -> Sample:
         jobs = {message.receipt: job for job, message in self._jobs.copy().items()}
@@ -707,7 +488,7 @@ class QueueRunner:
             describe(
                 one,
                 jobs.get(receipt),
-                self._has_own_process or self._tasks[one.name].is_async,
+                self._executor.has_own_process or self._tasks[one.name].is_async,
                 self._stops,
             )
             for receipt, one in self._running.copy().items()
@@ -729,27 +510,9 @@ class QueueRunner:
                 _log.info("queue %r: %s", self._queue.name, state)
 
     def _progress(self) -> str:
-        state = f"{self._done:,} done, {self._failed:,} failed, {len(self._running)} running"
+        settler = self._settler
+        state = f"{settler.done:,} done, {settler.failed:,} failed, {len(self._running)} running"
         oldest = min(self._running.values(), key=lambda attempt: attempt.began_s, default=None)
         if oldest is None:
             return state
         return f"{state}, the longest for {clock_s() - oldest.began_s:.0f} s: {oldest.name}"
-
-
-def _has_timed_out(attempt: Attempt) -> bool:
-    return attempt.timeout is not None and attempt.timeout.expired()
-
-
-def _is_timeout(error: BaseException) -> bool:
-    """Return True if an expired timeout explains `error`. It converts no group's cancellation."""
-    return any(isinstance(leaf, TimeoutError | asyncio.CancelledError) for leaf in leaves_of(error))
-
-
-def _ctrl_c_in(error: BaseException) -> KeyboardInterrupt | None:
-    """Return a KeyboardInterrupt in `error` that Python's SIGINT handler may have raised.
-
-    Such an error must end the program, unlike one that a task raised itself.
-    """
-    if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
-        return None
-    return next((leaf for leaf in leaves_of(error) if isinstance(leaf, KeyboardInterrupt)), None)

@@ -16,27 +16,24 @@ import os
 import time
 from collections.abc import Callable, Container, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from dss.base.errors import DssError
 from dss.base.limits import HEARTBEAT_CHARS_MAX
-from dss.base.task_formats import CANCELLED_REASON
 from dss.base.tasks import TaskSet, supervised
 from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.queues.heartbeat import Heartbeats
-from dss.client.queues.leases import ROUNDS, Leases, retry_during_outage
+from dss.client.queues.leases import ROUNDS, Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import requests_of
 from dss.client.queues.requests import Ending, QueueRequests
 from dss.client.queues.task_logs import TaskLabel, log_task, task_id_of
 from dss.client.worker.health import ProcessHealth
 from dss.client.worker.reports import Reporter
-from dss.client.worker.results import store_error
+from dss.client.worker.task_leases import TaskLeases
 from dss.client.worker.tasks import RetryPolicy, timeout_reason
 
 SPARE_RECEIPTS: Final = 5_000
@@ -74,7 +71,6 @@ class TimeLimit(NamedTuple):
     timeout_s: float
     backoff_s: float | None
     """The delay before the retry, or None if this is the task's last attempt."""
-    result_ttl_s: float | None
     pid: int = 0
     name: bytes = b""
     is_cancelled: bool = False
@@ -141,12 +137,14 @@ class ChildTables:
         self.health = ProcessHealth()
 
 
-class SharedLeases(Leases):
+class SharedLeases(TaskLeases):
     """A child process's message leases in one queue, which the parent process can also extend.
 
     Args:
         index: the index of the queue among the worker's queues.
     """
+
+    has_parent = True
 
     def __init__(
         self, queue: QueueRequests, seconds: float, tables: ChildTables, index: int
@@ -172,10 +170,10 @@ class SharedLeases(Leases):
             for started in (False, True):
                 self._tables.receipts.discard(Receipt(self._index, message.receipt, started))
 
-    async def await_kill(self, message: Message, name: str, result_ttl_s: float | None) -> None:
+    async def await_kill(self, message: Message, name: str) -> None:
         """Have the parent kill this process, and then acknowledge the cancelled task's message."""
         receipt = Receipt(self._index, message.receipt)
-        limit = TimeLimit(receipt, message.id, 0, 0, None, result_ttl_s, is_cancelled=True)
+        limit = TimeLimit(receipt, message.id, 0, 0, None, is_cancelled=True)
         self._tables.time_limits.add(limit._replace(**_identity(name, message)))
         await asyncio.Event().wait()
 
@@ -191,7 +189,6 @@ class SharedLeases(Leases):
             time.monotonic() + policy.timeout + cleanup_s,
             policy.timeout,
             policy.backoff_s(message.tries) if message.tries <= policy.retries else None,
-            policy.result_ttl,
             os.getpid(),
             **_identity(name, message),
         )
@@ -218,7 +215,6 @@ class LeaseKeeper:
         seconds: float,
         receipts: Callable[[], Iterable[Receipt]],
     ) -> None:
-        self._cache = client.cache
         self._reporter = Reporter(client._locks.pool._name)
         self._queues = [requests_of(client.queue(name)) for name in queues]
         self._seconds = seconds
@@ -269,13 +265,7 @@ class LeaseKeeper:
     async def _fail(self, limit: TimeLimit) -> None:
         queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text
         if limit.is_cancelled:
-            # The ack comes first, because the lease would expire while the cache is unavailable.
             await queue.ack(receipt, check=False, ending=Ending("cancelled"))
-            if limit.result_ttl_s is not None:
-                failure = limit.message_id, CANCELLED_REASON, limit.result_ttl_s
-                await retry_during_outage(
-                    queue.name, partial(store_error, self._cache, queue.name, *failure)
-                )
             return
         reason, label = timeout_reason(limit.timeout_s), limit.label(queue.name)
         heartbeats = Heartbeats(Leases(queue))  # The killed child cannot count its attempt.
@@ -292,18 +282,6 @@ class LeaseKeeper:
                 receipt, delay=limit.backoff_s, reason=reason, report=report, check=False
             )
             return
-        if limit.result_ttl_s is not None:
-            try:
-                await store_error(
-                    self._cache, queue.name, limit.message_id, reason, limit.result_ttl_s
-                )
-            except DssError as error:
-                # The message has no attempt left, so the worker that receives it does not run the
-                # task. It waits for the cache, stores a failure, and rejects the message.
-                text = "%s failed: %s; not stored: %s"
-                log_task(_log, logging.WARNING, label, text, reason, error)
-                await queue.nack(receipt, reason=reason, report=report, check=False)
-                return
         text = "%s is a dead letter of queue %r now: %s"
         log_task(_log, logging.ERROR, label, text, queue.name, reason)
         await queue.reject(receipt, reason=reason, report=report | {"exhausted": True}, check=False)

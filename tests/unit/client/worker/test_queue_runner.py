@@ -38,7 +38,7 @@ class Site(ScriptedQueue):
             message("a", body={"task": "task"}, tries=tries, lost_leases=0, interruptions=0)
         ]
         self.settings, self.create = AsyncMock(return_value={"max_deliveries": 2}), AsyncMock()
-        self.check_outcomes = AsyncMock()
+        self.check_level = AsyncMock()
         self.cache, self.tables, self.force_stop = AsyncMock(), ChildTables(2, 1), ForcedStop()
 
     async def receive(self, args, wait, visibility):

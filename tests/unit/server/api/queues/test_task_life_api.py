@@ -682,6 +682,6 @@ def test_workers_check_of_the_nodes__needs_no_partitions_leader():
         await Jobs(setting).configure(method="PUT")
         setting.world.outage()
         async with connect(setting.urls[0]) as client, asyncio.timeout(5):
-            assert await requests_of(client.queue("jobs")).check_outcomes() is None
+            assert await requests_of(client.queue("jobs")).check_level() is None
 
     run_with_queue_servers(scenario)
