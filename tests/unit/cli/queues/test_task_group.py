@@ -238,7 +238,7 @@ def test_cancel__fails_unless_the_task_has_ended_as_cancelled(serve, capsys, aft
 
 
 def requests_to(node):
-    return [(line, json.loads(body)) for line, body in node.requests if "/queues/" in line]
+    return [(line, body) for line, body in node.requests if "/queues/" in line]
 
 
 @pytest.mark.parametrize(
