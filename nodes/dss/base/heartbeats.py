@@ -16,6 +16,8 @@ from dss.base.limits import (
 
 IDLE_INTERVAL_S: Final = 10.0
 """The longest time between two heartbeats."""
+HEARTBEAT_PARTS_MAX: Final = 2**16
+"""Bounds a part's number. It allows for 16 million tasks, which is more than a process can hold."""
 UNKNOWN_TASK: Final = "unknown task "
 SNOOZED_REASON: Final = "snoozed"
 """The reason of a snoozed task's release. It is constant, because a queue stores few reasons."""
@@ -133,7 +135,7 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     state: Literal["running", "blocked", "stopping", "ended"] = "running"
     """`blocked` means that its event loop is blocked. `ended` removes it from the list."""
     running: Annotated[list[RunningAttempt], _BOUNDED] = []
-    """The oldest attempts in progress."""
+    """The attempts in progress, oldest first."""
     prefetched: Annotated[list[DeliveryId], _BOUNDED] = []
     """The messages that the worker has received and not started."""
     interrupted: Annotated[list[Interruption], _BOUNDED] = []
@@ -148,6 +150,10 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """
     outbox: OutboxLag | None = None
     """The state of the worker's relay. Absent if the worker has no outbox."""
+    part: Annotated[int, Meta(ge=0, lt=HEARTBEAT_PARTS_MAX)] = 0
+    """A worker with more tasks than fit into one heartbeat sends several parts, in order from 0."""
+    has_more: bool = False
+    """True if another part follows."""
 
 
 class Interruptions(msgspec.Struct):

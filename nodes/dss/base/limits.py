@@ -432,7 +432,7 @@ LONG_POLLS_MAX: Final = 10_000
 node also notifies other nodes' long polls of new messages, for at most this many queues.
 """
 HEARTBEAT_ITEMS_MAX: Final = 250
-"""How many running tasks, prefetched messages and task names a worker's heartbeat lists."""
+"""How many tasks one request of a worker's heartbeat lists. A larger worker sends several."""
 KNOWN_TASKS_MAX: Final = 2_000
 """How many of a worker's tasks its heartbeat identifies. A node keeps four bytes for each."""
 HEARTBEAT_CHARS_MAX: Final = 200

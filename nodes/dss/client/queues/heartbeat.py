@@ -1,23 +1,26 @@
 """Reports a worker's state to the queue nodes, and executes the cancellations in their responses.
 
 The running tasks are sampled once a second, so a task pays only for one `finish` call. Reporting is
-best effort: no failure of it reaches the worker.
+best effort: no failure of it reaches the worker. A heartbeat has as many parts as its tasks need.
 """
 
 import asyncio
 import logging
 import math
 import os
+import random
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import Context
 from functools import lru_cache
-from heapq import nsmallest
+from itertools import batched
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 import msgspec
+from msgspec.structs import replace
 
 from dss.base.errors import DssError
 from dss.base.heartbeats import (
@@ -88,7 +91,6 @@ class Running(NamedTuple):
     task_id: str = ""
     cancelling: bool = False
     pid: int = 0
-    is_acknowledged: bool = False
     progress_json: str = ""
     request_stop: Callable[[], None] | None = None
     """Tells a task that cannot be interrupted that it was cancelled."""
@@ -122,7 +124,7 @@ class Heartbeats:
         self._ticked_s = clock_s()
         self._interrupted: list[Interruption] = []
         """The interruptions that no node has learned of yet."""
-        self._sent: tuple[object, Heartbeat] | None = None
+        self._sent: tuple[object, list[Heartbeat]] | None = None
         """The last heartbeat that a node has confirmed, and the connection that was in use."""
         self._sent_s = -math.inf
         self._is_hurried = False
@@ -177,6 +179,7 @@ class Heartbeats:
         if self._request or self._finished:
             self._request, last = None, Heartbeat(self._worker, "", 0, state="ended")
             last.counts, last.recent = self._take_finished()
+            last.interrupted = self._interrupted
             with suppress(DssError, TimeoutError):
                 await self._call(last, END_S)
 
@@ -194,24 +197,23 @@ class Heartbeats:
         is_busy = self._request is not None and not self._request.done()
         self._is_hurried = self._is_hurried and is_busy
         if not is_busy:
-            heartbeat = self._heartbeat()
+            parts = self._heartbeat()
             # A request to recall a prefetched message can arrive only in a response.
-            is_due = heartbeat.prefetched or self._ticked_s >= self._sent_s + IDLE_INTERVAL_S
-            if is_due or self._sent != (self._link(), heartbeat):
-                self._request = self._loop.create_task(self._send(heartbeat), name="dss-heartbeat")
+            is_due = parts[-1].prefetched or self._ticked_s >= self._sent_s + IDLE_INTERVAL_S
+            if is_due or self._sent != (self._link(), parts):
+                self._request = self._loop.create_task(self._send(parts), name="dss-heartbeat")
 
     def _link(self) -> object:
         stream = self._queue.stream()
         return stream and stream.link
 
-    async def _send(self, heartbeat: Heartbeat) -> None:
+    async def _send(self, parts: list[Heartbeat]) -> None:
         self._sent_s, link = clock_s(), self._link()
         try:
-            while interrupted := await self._interrupt(await self._call(heartbeat, REQUEST_S)):
-                self._interrupted = interrupted
-                heartbeat = self._heartbeat()
-            self._sent, self._interrupted = (link, heartbeat), []
-            if any(attempt.uninterruptible for attempt in heartbeat.running):
+            for part in parts:
+                await self._send_part(part)
+            self._sent = link, parts
+            if any(attempt.uninterruptible for part in parts for attempt in part.running):
                 await self._stop_cancelled_without_lease()
         except (DssError, TimeoutError) as error:
             self._sent = None
@@ -219,31 +221,47 @@ class Heartbeats:
             if isinstance(error, Closed):
                 self.stop()
 
+    async def _send_part(self, part: Heartbeat) -> None:
+        """Send a part, execute the interruptions in the response, and confirm them at once."""
+        while True:
+            requested = await self._call(replace(part, interrupted=self._interrupted), REQUEST_S)
+            self._interrupted = await self._interrupt(requested) if requested else []
+            if not self._interrupted:
+                return
+            done = {(one.id, one.deliveries) for one in self._interrupted}
+            running = [
+                replace(one, cancelling=True) if (one.id, one.deliveries) in done else one
+                for one in part.running
+            ]
+            prefetched = [one for one in part.prefetched if (one.id, one.deliveries) not in done]
+            part = replace(part, running=running, prefetched=prefetched, counts=[], recent=[])
+
     async def _call(self, heartbeat: Heartbeat, timeout_s: float) -> list[Interruption]:
-        heartbeat.interrupted = self._interrupted
         async with asyncio.timeout(timeout_s):
             body = await self._queue.call("heartbeat", msgspec.to_builtins(heartbeat))
         response = msgspec.convert(body, Interruptions)
         self._clock_offset_s = response.now_ms / 1_000 - clock_s()
         return response.interrupt
 
-    async def _recall(self, delivery: Interruption) -> bool:
-        """Release a message with a delay. Return False instead if it has started."""
-        wanted = delivery.id, delivery.deliveries
-        taken = self._leases.take_unstarted(lambda one: (one.id, one.deliveries) == wanted)
+    async def _recall(self, requested: set[Interruption]) -> list[Interruption]:
+        """Release the requested messages that have not started, with a delay, and return them."""
+        taken = self._leases.take_unstarted(
+            lambda one: Interruption(one.id, one.deliveries, prefetched=True) in requested
+        )
         if taken:
             await self._queue.release(
-                *taken, unstarted=True, delay_ms=RECALL_MS, reason="it is being cancelled"
-            )
-        return bool(taken)
+                *taken, unstarted=True, delay_ms=RECALL_MS, reason="it is being cancelled",
+                check=False,
+            )  # fmt: skip
+        return [Interruption(one.id, one.deliveries, prefetched=True) for one in taken]
 
     async def _interrupt(self, requested: list[Interruption]) -> list[Interruption]:
         """Execute those of the requests that still apply, and return them."""
-        recalled = [one for one in requested if one.prefetched and await self._recall(one)]
-        return recalled + [
+        wanted = set(requested)
+        return await self._recall(wanted) + [
             delivery
-            for one in (self._sample().running if requested else ())
-            if (delivery := Interruption(one.message.id, one.message.deliveries)) in requested
+            for one in self._sample().running
+            if (delivery := Interruption(one.message.id, one.message.deliveries)) in wanted
             and (one.cancelling or self._stop(one))
         ]
 
@@ -254,7 +272,9 @@ class Heartbeats:
         now. That does not matter if the message itself is cancelled.
         """
         lost = [one for one in self._sample().running if not self._is_current(one)]
-        for attempt in [one for one in lost if not one.cancelling][:LOOKUPS_MAX]:
+        lost = [one for one in lost if not one.cancelling]
+        # The choice is random, so that the first tasks cannot keep the others from a lookup.
+        for attempt in random.sample(lost, min(len(lost), LOOKUPS_MAX)):
             request = {"id": attempt.message.id, "by": "message"}
             try:
                 async with asyncio.timeout(LOOKUP_S):
@@ -283,8 +303,7 @@ class Heartbeats:
 
     def _is_current(self, attempt: Running) -> bool:
         """Return True if no later attempt of the task can have started."""
-        is_leased = self._leases.is_certainly_leased(attempt.message, clock_s())
-        return is_leased or attempt.is_acknowledged
+        return self._leases.is_certainly_leased(attempt.message, clock_s())
 
     def _refusal(self, attempt: Running, of_worker: str = "") -> str:
         """Return why an attempt cannot be interrupted now, or ""."""
@@ -298,32 +317,41 @@ class Heartbeats:
             return False
         if clock_s() > self._ticked_s + INTERVAL_S + BLOCKED_S:
             with suppress(KeyError, RuntimeError):  # The loop has resumed, and changes the state.
-                heartbeat = self._heartbeat(_BLOCKED)
-                heartbeat.state = "blocked"
-                blocked_loops.post(self._queue, heartbeat)
+                for part in self._heartbeat(_BLOCKED):
+                    blocked_loops.post(self._queue, replace(part, state="blocked"))
         return True
 
-    def _heartbeat(self, uninterruptible: str = "") -> Heartbeat:
+    def _heartbeat(self, uninterruptible: str = "") -> list[Heartbeat]:
+        """Return the parts of a heartbeat."""
         sample = self._sample()
         running, now_s = list(sample.running), clock_s()
-        attempts = [
+        tasks: list[DeliveryId] = [
             RunningAttempt(
                 one.message.id, one.message.deliveries, max(0, int(1_000 * (now_s - one.began_s))),
                 _cut(one.name), _cut(one.task_id), one.pid or os.getpid(),
                 self._refusal(one, uninterruptible), one.cancelling,
                 one.progress_json,
             )
-            for one in nsmallest(HEARTBEAT_ITEMS_MAX, running, key=lambda one: one.began_s)
+            for one in sorted(running, key=attrgetter("began_s"))
         ]  # fmt: skip
         started = {one.message.receipt for one in running}
         waiting = self._leases.unsettled(self._leases.unstarted - started)
-        prefetched = [DeliveryId(one.id, one.deliveries) for one in waiting[:HEARTBEAT_ITEMS_MAX]]
-        return Heartbeat(
-            self._worker, sample.framework, sample.slots, sample.used,
-            "stopping" if sample.stopping else "running", attempts, prefetched, [],
-            *(([], []) if uninterruptible else self._take_finished()),
-            _hashes(tuple(sample.known)), sample.outbox,
-        )  # fmt: skip
+        tasks += [DeliveryId(one.id, one.deliveries) for one in waiting]
+        groups = list(batched(tasks, HEARTBEAT_ITEMS_MAX, strict=False)) or [()]
+        parts = [
+            Heartbeat(
+                self._worker, sample.framework, sample.slots, sample.used,
+                "stopping" if sample.stopping else "running",
+                [one for one in group if isinstance(one, RunningAttempt)],
+                [one for one in group if not isinstance(one, RunningAttempt)],
+                outbox=sample.outbox, part=number, has_more=number + 1 < len(groups),
+            )
+            for number, group in enumerate(groups)
+        ]  # fmt: skip
+        parts[0].known = _hashes(tuple(sample.known))
+        if not uninterruptible:
+            parts[0].counts, parts[0].recent = self._take_finished()
+        return parts
 
     def _take_finished(self) -> tuple[list[AttemptCount], list[FinishedAttempt]]:
         finished = [self._finished.popleft() for _ in range(len(self._finished))]

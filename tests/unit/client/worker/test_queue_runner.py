@@ -1,4 +1,4 @@
-"""A worker's results, reports, slots and shutdown, on a scripted queue and cache."""
+"""A worker's results, reports, slots and shutdown, on a scripted queue."""
 
 import asyncio
 from asyncio import Event, all_tasks, create_task, sleep
@@ -6,20 +6,22 @@ from concurrent.futures import CancelledError
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
 
-from dss.base.errors import Forbidden, Invalid, Unavailable
-from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
+from dss.base.errors import Conflict, Forbidden, Invalid, Unavailable
+from dss.base.limits import BODY_BYTES_MAX, CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
 from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.subscription import Subscription
 from dss.client.worker import attempts, capacity
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.errors import Reject
+from dss.client.worker.executor import CLEANUP_S
 from dss.client.worker.forced_stops import ForcedStop
 from dss.client.worker.hooks import Hooks
 from dss.client.worker.options import WorkerOptions
-from dss.client.worker.runner import CLEANUP_S, WorkerContext, run_queues
+from dss.client.worker.runner import WorkerContext, run_queues
 from dss.client.worker.shared_leases import ChildTables, Receipt, SharedLeases
 from dss.client.worker.tasks import RetryPolicy, TaskBase
 from helpers.fakes.scripted_queue import ScriptedQueue, message
@@ -39,7 +41,7 @@ class Site(ScriptedQueue):
         ]
         self.settings, self.create = AsyncMock(return_value={"max_deliveries": 2}), AsyncMock()
         self.check_level = AsyncMock()
-        self.cache, self.tables, self.force_stop = AsyncMock(), ChildTables(2, 1), ForcedStop()
+        self.tables, self.force_stop = ChildTables(2, 1), ForcedStop()
 
     async def receive(self, args, wait, visibility):
         messages = await super().receive(args, wait, visibility)
@@ -56,9 +58,7 @@ async def working(function, tries=1, empty_queues=0, **policy):
     task = TaskBase("task", function, RetryPolicy.of("task", 1, **policy), may_await=True)
     task.queue, reporter = site.name, Mock(report=lambda error, **more: more)
     slots = Capacity(OPTIONS, Mock())
-    context = WorkerContext(
-        {"task": task}, OPTIONS, Hooks(may_await=True), slots, site.cache, reporter
-    )
+    context = WorkerContext({"task": task}, OPTIONS, Hooks(may_await=True), slots, reporter)
     others = [Site(tries) for _ in range(empty_queues)]
     for other in others:
         other.ready.clear()
@@ -71,37 +71,74 @@ async def working(function, tries=1, empty_queues=0, **policy):
     assert len(all_tasks()) == 1
 
 
-def task_with(error=None, duration_s=0):
+def task_with(error=None, duration_s=0, value=None):
     async def task():
         await sleep(duration_s)
         if error:
             raise error
+        return value
 
     return task
 
 
 @instant
-async def test_result__is_stored_before_the_ack_even_through_an_outage():
-    async with working(task_with(), result_ttl=60) as site:
-        site.cache.set.side_effect = [DOWN, DOWN, None]
-        await sleep(1.5)
-        assert (site.cache.set.call_count, site.requests["ack"]) == (2, [])
-    assert (site.requests["ack"], site.cache.touch.called) == ([["a"]], True)
-    site.create.assert_called_once_with(max_deliveries=3)
+async def test_result__is_stored_by_the_ack_even_through_an_outage():
+    async with working(task_with(value=[7]), result_ttl=60) as site:
+        site.errors["ack", "a"] = [DOWN, DOWN]
+        await sleep(5)
+    [result] = site.options["ack"]["results"]
+    assert (msgspec.json.decode(result.value_json)["value"], *result[1:]) == ([7], 60_000, "task")
+    assert site.requests["ack"] == 3 * [["a"]]
+    assert not site.create.called, "a result needs no further delivery"
 
 
 @instant
-async def test_cache_stays_down__the_shutdown_requeues_the_message():
-    async with working(task_with(), result_ttl=60) as site:
-        site.cache.set.side_effect = DOWN
+async def test_lease_expires_while_the_task_runs__its_ack_and_result_are_still_sent():
+    async with working(task_with(duration_s=8, value=1), result_ttl=60) as site:
         await sleep(1)
-    assert (site.requests["ack"], site.requests["release"]) == ([], [["a"]])
+        site.errors["extend", "a"] = [Conflict("stale_receipt", "expired")]
+        await sleep(6)
+        assert site.tables.receipts.read() == []
+    assert site.requests["ack"] == [["a"]]
+    assert site.options["ack"]["ending"].outcome == "succeeded"
+    assert site.options["ack"]["results"][0].name == "task"
+
+
+@pytest.mark.parametrize(
+    ("tries", "delay_s", "runs"),
+    [(1, 0, True), (1, 0.2, False), (2, 0, False)],
+    ids=["fresh lease", "slow response", "last attempt"],
+)
+@instant
+async def test_task_is_cancelled_after_its_receive__only_a_fresh_retryable_one_starts(
+    tries, delay_s, runs
+):
+    calls = []
+
+    async def task():
+        calls.append(1)
+
+    async with working(task, tries) as site:
+        site.delay_s = delay_s
+        site.errors["extend", "a"] = [] if runs else [Conflict("cancelled", "it was cancelled")]
+        await sleep(5)
+    assert site.options["extend"]["before_start"] != runs
+    assert (calls, site.requests["ack"]) == (([1], [["a"]]) if runs else ([], []))
+    assert not any(site.requests[op] for op in ("nack", "reject", "release"))
+
+
+@instant
+async def test_nodes_refuse_a_start__the_task_does_not_run():
+    async with working(task_with(KeyError()), tries=2) as site:
+        site.errors["extend", "a"] = [Forbidden("denied")]
+        await sleep(1)
+    assert (site.requests["extend"], site.requests["reject"]) == ([["a"]], [])
 
 
 @pytest.mark.parametrize(
     ("error", "tries", "reason", "exhausted"),
     [
-        (None, 1, "its result was not stored", False),
+        (None, 1, "its result was not stored: TooLarge: the result has 1,048,6", False),
         (Reject("no"), 1, "no", False),
         (KeyError(), 2, "KeyError", True),
         (TimeoutError("own"), 2, "own", True),
@@ -110,13 +147,13 @@ async def test_cache_stays_down__the_shutdown_requeues_the_message():
     ],
 )
 @instant
-async def test_dead_letter__has_its_reason_in_the_queue_and_the_cache(
-    error, tries, reason, exhausted
-):
-    async with working(task_with(error), tries, result_ttl=60, timeout=9) as site:
-        site.cache.set.side_effect = site.cache.add.side_effect = Forbidden("denied")
+async def test_dead_letter__has_its_reason_and_no_result(error, tries, reason, exhausted):
+    task = task_with(error, value=BODY_BYTES_MAX * "x")
+    async with working(task, tries, result_ttl=60, timeout=9) as site:
         await sleep(1)
-    assert reason in site.options["reject"]["reason"] == site.cache.add.call_args.args[1]["error"]
+    assert reason in site.options["reject"]["reason"]
+    assert "results" not in site.options["reject"]
+    assert site.options["reject"].get("unstarted", False) == (tries == 3)
     assert site.options["reject"]["report"] == {"exhausted": exhausted}
     assert len(site.requests["extend"]) == (tries < 3), "only a real attempt is recorded"
 
@@ -127,7 +164,7 @@ async def test_failure__is_retried_after_a_backoff(caplog):
     async with working(task_with(KeyError()), pause=8) as site:
         await sleep(25)
     assert 4 <= site.options["nack"]["delay"] <= 8
-    assert (site.create.called, site.cache.method_calls) == (False, [])
+    assert not site.create.called
     assert caplog.text.count("'jobs': 0 done, 1 failed, 0 running") == 1
 
 
@@ -194,7 +231,7 @@ async def test_child_fills_its_last_slot__its_other_receives_end_first(processes
 
 @instant
 async def test_abandoned_attempt__its_queued_calls_never_start_but_its_cleanup_does():
-    attempt = attempts.Attempt("task", "jobs", None, print)
+    attempt = attempts.Attempt("task", "jobs", message("a"), print)
     queued = attempt.tracked(pytest.fail)
     assert attempt.tracked(lambda: attempt.abandon() or attempts.abandoned_threads_block_exit())()
     assert not attempt.blocks_exit

@@ -2,7 +2,7 @@
 
 import time
 from asyncio import sleep
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -24,13 +24,13 @@ A, B, UNSTARTED = Receipt(1, "a"), Receipt(1, "b"), Receipt(1, "c", started=Fals
 
 
 def new_keeper(receipts=()):
-    """Return a keeper, its second queue, which fails each first request, and its cache."""
+    """Return a keeper and its second queue, which fails each first request."""
     queues = {name: ScriptedQueue(name) for name in "xy"}
     ops = ("extend", "nack", "reject", "release", "interrupt")
     queues["y"].errors = {(op, text): [Unavailable("down")] for op in ops for text in "abc"}
-    client = Mock(queue=queues.get, cache=AsyncMock())
+    client = Mock(queue=queues.get)
     client._locks.pool._name = "worker"
-    return LeaseKeeper(client, "xy", 6, lambda: receipts), queues["y"], client.cache
+    return LeaseKeeper(client, "xy", 6, lambda: receipts), queues["y"]
 
 
 def test_table__reuses_freed_slots():
@@ -81,7 +81,7 @@ async def test_time_limit__has_a_backoff_unless_it_is_the_last_attempt(
 @instant
 async def test_parent__extends_the_receipts_that_it_sees_twice_and_requeues_them_at_the_end():
     receipts = [A]
-    keeper, queue, _ = new_keeper(receipts)
+    keeper, queue = new_keeper(receipts)
     await sleep(1.5)
     receipts.append(B)
     await sleep(2)
@@ -90,27 +90,15 @@ async def test_parent__extends_the_receipts_that_it_sees_twice_and_requeues_them
     assert queue.requests == {"extend": [["a"], ["a", "b"]], "nack": [["a"]], "release": [["c"]]}
 
 
-@pytest.mark.parametrize(
-    ("backoff_s", "result_ttl_s", "cache_error", "op", "writes"),
-    [
-        (2, 60, None, "nack", 0),
-        (None, None, None, "reject", 0),
-        (None, 60, None, "reject", 1),
-        (None, 60, Unavailable("down"), "nack", 1),
-    ],
-)
+@pytest.mark.parametrize(("backoff_s", "op"), [(2, "nack"), (None, "reject")])
 @instant
-async def test_child_is_killed__only_its_overdue_task_fails(
-    backoff_s, result_ttl_s, cache_error, op, writes
-):
-    keeper, queue, cache = new_keeper()
-    cache.add.side_effect, queue.delay_s = cache_error, 1
-    await keeper.settle_killed(
-        [TimeLimit(A, "id", 0, 30, backoff_s, result_ttl_s)], [A, B, UNSTARTED]
-    )
+async def test_child_is_killed__only_its_overdue_task_fails(backoff_s, op):
+    keeper, queue = new_keeper()
+    queue.delay_s = 1
+    await keeper.settle_killed([TimeLimit(A, "id", 0, 30, backoff_s)], [A, B, UNSTARTED])
     await keeper.end([], "")
     assert queue.requests == {op: [["a"]], "interrupt": [["b"]], "release": [["c"]]}
     assert queue.options["interrupt"] == {"interrupted": True}
-    assert (queue.options[op].get("delay"), cache.add.call_count) == (backoff_s, writes)
+    assert queue.options[op].get("delay") == backoff_s
     assert queue.options[op]["report"].get("exhausted", False) == (op == "reject")
     assert queue.heartbeats[0]["counts"][0]["outcome"] == ("retried" if backoff_s else "failed")

@@ -3,6 +3,8 @@
 A node keeps the last heartbeat of each worker and queue in memory. Nothing is replicated: after a
 failover, the next heartbeat restores the state. A worker can move between nodes, so a reader takes
 its newest record, and nodes keep the record of an ended worker to override older ones.
+
+A cancellation is matched against each arriving heartbeat, so it does not depend on what is kept.
 """
 
 import asyncio
@@ -34,8 +36,8 @@ from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
 
 HEARTBEATS_BYTES_MAX: Final = 4 * MIB
-"""The running and prefetched tasks that one node keeps, which is about 30,000. Beyond that, it
-lists workers without their tasks.
+"""The running and prefetched tasks that one node keeps, which is about 30,000. Beyond half of
+that, it keeps only each worker's oldest tasks, and those whose status has been requested.
 """
 EXPIRY_S: Final = 3 * IDLE_INTERVAL_S
 """How long a worker is listed after its last heartbeat, unless its stream closes."""
@@ -45,6 +47,10 @@ UNRESPONSIVE_S: Final = 300.0
 """How long a worker is listed if its stream has timed out. A task may be holding the GIL."""
 OLDEST_KEPT: Final = 8
 """How many of a worker's attempts are kept once half of HEARTBEATS_BYTES_MAX is in use."""
+WATCHED_S: Final = 60.0
+"""How long a task is kept in preference to others after a request for its status."""
+WATCHED_MAX: Final = 10_000
+"""How many such tasks a node remembers. It forgets those with the oldest request."""
 INTERRUPT_S: Final = 5.0
 """How long an interruption waits for the worker's confirmation."""
 ANNOUNCED_S: Final = 10.0
@@ -86,12 +92,36 @@ class WorkerRecords(NamedTuple):
     missing_nodes: list[str]
 
 
+class _Part(NamedTuple):
+    """The tasks that are kept of one part of a heartbeat."""
+
+    running: list[RunningAttempt]
+    prefetched: list[DeliveryId]
+    size: int
+
+
 class _Entry(NamedTuple):
     heartbeat: Heartbeat
+    """The worker's state. Its tasks are in `parts`."""
+    parts: dict[int, _Part]
     consumer: Consumer
     arrived_s: float
-    size: int
     outbox: OutboxLag | None
+
+    @property
+    def size(self) -> int:
+        return sum(part.size for part in self.parts.values())
+
+    def whole(self) -> Heartbeat:
+        """Return the heartbeat with the tasks of all its parts."""
+        parts = self.parts.values()
+        # A task that has moved to an earlier part is also in the later one, until that arrives.
+        running: dict[tuple[str, int], RunningAttempt] = {}
+        for part in parts:
+            for one in part.running:
+                running.setdefault((one.id, one.deliveries), one)
+        prefetched = [one for part in parts for one in part.prefetched]
+        return replace(self.heartbeat, running=list(running.values()), prefetched=prefetched)
 
     def state(self, now_s: float) -> str:
         heartbeat, client, silent_s = self.heartbeat, self.consumer.client, now_s - self.arrived_s
@@ -101,7 +131,8 @@ class _Entry(NamedTuple):
             expiry_s = 2 * LATE_S if heartbeat.state == "blocked" else EXPIRY_S
         if silent_s >= expiry_s or heartbeat.state == "ended":
             return "ended"
-        is_late = silent_s > LATE_S + (0 if heartbeat.running else IDLE_INTERVAL_S)
+        is_busy = any(part.running for part in self.parts.values())
+        is_late = silent_s > LATE_S + (0 if is_busy else IDLE_INTERVAL_S)
         return "unresponsive" if is_late else heartbeat.state
 
 
@@ -123,6 +154,8 @@ class Workers:
         self._interrupts: dict[asyncio.Future[bool], tuple[str, str, Interruption]] = {}
         self._cancelled = OrderedDict[tuple[str, str, int], float]()
         """When each cancellation expires, by (queue, message id, delivery), oldest first."""
+        self._watched = OrderedDict[tuple[str, str], float]()
+        """Until when each message is watched, by (queue, message id), oldest first."""
 
     def start(self) -> None:
         LIST.serve(self._transport, lambda _, queues: list(self._local(set(queues))))
@@ -136,27 +169,42 @@ class Workers:
         consumer.listed_until_s = now_s + (0 if heartbeat.state == "ended" else EXPIRY_S)
         if heartbeat.known or heartbeat.state == "ended":
             consumer.leases.known = array("I", heartbeat.known)
-        if key in entries:
-            self._bytes -= entries.pop(key).size
+        parts = entries.pop(key).parts if key in entries else {}
+        # After the last part, any later ones belong to an earlier heartbeat.
+        later = [] if heartbeat.has_more else [one for one in parts if one > heartbeat.part]
+        for number in (heartbeat.part, *later):
+            if number in parts:
+                self._bytes -= parts.pop(number).size
         while entries and (
             len(entries) >= CONSUMERS_MAX
             or next(iter(entries.values())).arrived_s < now_s - UNRESPONSIVE_S
         ):
             self._bytes -= entries.popitem(last=False)[1].size
-        kept = Heartbeat(
-            heartbeat.worker, heartbeat.framework, heartbeat.slots, heartbeat.used, heartbeat.state,
-            heartbeat.running, heartbeat.prefetched,
-        )  # fmt: skip
-        size = len(msgspec.msgpack.encode((kept.running, kept.prefetched)))
-        if self._bytes + size > HEARTBEATS_BYTES_MAX // 2:  # Large workers must not hide others.
-            kept = replace(kept, running=kept.running[:OLDEST_KEPT], prefetched=[])
-            size = len(msgspec.msgpack.encode(kept.running))
-        if self._bytes + size > HEARTBEATS_BYTES_MAX:
-            kept, size = replace(kept, running=[], prefetched=[]), 0
-        entries[key] = _Entry(kept, consumer, now_s, size, heartbeat.outbox)
-        self._bytes += size
+        if (part := self._kept_part(queue, heartbeat, now_s)) is not None:
+            parts = dict(sorted({**parts, heartbeat.part: part}.items()))
+            self._bytes += part.size
+        state = Heartbeat(
+            heartbeat.worker, heartbeat.framework, heartbeat.slots, heartbeat.used, heartbeat.state
+        )
+        entries[key] = _Entry(state, parts, consumer, now_s, heartbeat.outbox)
         cancelled = self._cancelled_in(queue, heartbeat) if self._cancelled else ()
         return list({*self._pending_interrupts(queue, heartbeat), *cancelled})
+
+    def _kept_part(self, queue: str, heartbeat: Heartbeat, now_s: float) -> _Part | None:
+        """Return those of a heartbeat's tasks that fit into memory, or None if there are none."""
+        running, prefetched = heartbeat.running, heartbeat.prefetched
+        size = len(msgspec.msgpack.encode((running, prefetched)))
+        if self._bytes + size > HEARTBEATS_BYTES_MAX // 2:  # Large workers must not hide others.
+            oldest = 0 if heartbeat.part else OLDEST_KEPT
+            watched = [
+                one for one in running[oldest:] if self._watched.get((queue, one.id), 0.0) > now_s
+            ]
+            running = running[:oldest] + watched
+            prefetched = []
+            size = len(msgspec.msgpack.encode(running))
+        if self._bytes + size > HEARTBEATS_BYTES_MAX or not (running or prefetched):
+            return None
+        return _Part(running, prefetched, size)
 
     def outbox_lags(self) -> dict[str, OutboxLag]:
         """Return, for each queue, the worst lag that this node's workers report for an outbox."""
@@ -205,6 +253,10 @@ class Workers:
 
     def holders(self, queue: str, message_id: str, task_id: str) -> list[WorkerRecord]:
         """Return this node's workers of a queue, each with only its deliveries of one task."""
+        self._watched[queue, message_id] = monotonic() + WATCHED_S
+        self._watched.move_to_end((queue, message_id))
+        if len(self._watched) > WATCHED_MAX:
+            self._watched.popitem(last=False)
         records = []
         for one in self._local((queue,)):
             heartbeat = one.heartbeat
@@ -223,11 +275,14 @@ class Workers:
     def _pending_interrupts(self, queue: str, heartbeat: Heartbeat) -> Iterator[Interruption]:
         for confirmed, (*worker, delivery) in self._interrupts.items():
             if worker == [queue, heartbeat.worker] and not confirmed.done():
-                attempt = _attempt_of(heartbeat, delivery)
-                if delivery in heartbeat.interrupted or attempt is None:
-                    confirmed.set_result(delivery in heartbeat.interrupted)
-                else:
+                if delivery in heartbeat.interrupted:
+                    confirmed.set_result(True)
+                elif _attempt_of(heartbeat, delivery) is not None:
                     yield delivery
+                elif not heartbeat.has_more:
+                    whole = self._entries[queue, heartbeat.worker].whole()
+                    if _attempt_of(whole, delivery) is None:
+                        confirmed.set_result(False)
 
     def _local(self, queues: Collection[str]) -> Iterator[WorkerRecord]:
         now_s = monotonic()
@@ -244,7 +299,7 @@ class Workers:
         for (queue, _), entry in self._entries.items():
             if queue in queues:
                 state = entry.state(now_s)
-                yield record(queue, entry.consumer, state, entry.arrived_s, entry.heartbeat)
+                yield record(queue, entry.consumer, state, entry.arrived_s, entry.whole())
         for queue in queues:
             for one in self._consumers.silent_workers(queue):
                 yield record(queue, one, "unknown", one.active_s, None)
