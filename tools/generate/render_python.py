@@ -37,7 +37,8 @@ CLIENT_SECTIONS: Final = {
         "Rate",
     ),
     "Workers": (
-        "Worker", "Task", "TaskCall", "TaskStatus", "report_progress", "Retry", "Snooze", "Reject",
+        "Worker", "Task", "TaskCall", "TaskStatus", "TaskState", "Cancellations",
+        "report_progress", "Retry", "Snooze", "Reject",
         "TaskFailed", "TaskGone", "PreparedCall",
     ),
     "Caching": ("Cache", "Entry", "cached"),

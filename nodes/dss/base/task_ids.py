@@ -63,6 +63,11 @@ def new_task_id(origin: str = "0") -> str:
     return f"{time.time_ns() // 1_000_000:012x}{origin}{os.urandom(10).hex()[1:]}"
 
 
+def queue_tag(queue: str) -> str:
+    """Return the end of a Django task's id, by which `get_result` finds its queue."""
+    return "" if queue == "default" else _digest(queue).hex()[:8]
+
+
 def is_outbox_id(text: str) -> bool:
     """Return True for the id of an outbox's row, whose task may not have reached its queue yet."""
     return text[12:13] == OUTBOX_ORIGIN and is_own_id(text)

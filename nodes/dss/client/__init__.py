@@ -45,7 +45,8 @@ from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
 from dss.client.queues.snooze import Snooze
-from dss.client.queues.task_status import TaskStatus
+from dss.client.queues.task_status import Cancellations, TaskStatus
+from dss.base.task_states import TaskState
 from dss.client.rate import Rate
 from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
@@ -54,14 +55,13 @@ from dss.client.worker.progress import report_progress
 from dss.client.worker.worker import Task, Worker
 
 __all__ = [
-    "Cache", "Client", "Closed", "Conflict", "Consumer", "CorruptData", "DeadLetter",
-    "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held", "Indeterminate",
-    "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
-    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue", "Rate",
-    "Reject", "Result",
-    "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TaskGone",
-    "TaskStatus", "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "cached",
-    "clock_s", "connect", "report_progress",
+    "Cache", "Cancellations", "Client", "Closed", "Conflict", "Consumer", "CorruptData",
+    "DeadLetter", "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held",
+    "Indeterminate", "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message",
+    "NewMessage", "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue",
+    "Rate", "Reject", "Result", "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall",
+    "TaskFailed", "TaskGone", "TaskState", "TaskStatus", "TooLarge", "Unauthenticated",
+    "Unavailable", "Worker", "WrongRole", "cached", "clock_s", "connect", "report_progress",
 ]  # fmt: skip
 
 escapes.escape_client_logs()

@@ -44,10 +44,8 @@ from dss.client.locks.handles import LockHandle, RwLock
 from dss.client.locks.manager import Locks
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest
-from dss.client.notifications import notify, outdating
 from dss.client.open_clients import OpenClient, Origin, isolations, origins, registered
 from dss.client.queues.queue import Queue
-from dss.client.queues.task_lookups import Results
 from dss.client.transport.cache_balancer import CacheBalancer
 from dss.client.transport.cache_router import CacheRouter
 from dss.client.transport.channel import Channel, DirectTransport
@@ -222,8 +220,7 @@ class Client:
 
     def queue(self, name: str) -> Queue:
         """Return the queue with this name. No request is sent until the queue is used."""
-        results = Results(partial(notify, self.cache, self.queue), partial(outdating, self.cache))
-        return Queue(self._queues, name, results)
+        return Queue(self._queues, name)
 
 
 @scrubbed

@@ -96,10 +96,20 @@ class HistoryKeywords(TypedDict, total=False):
     id: str | None
     name: str | None
     search: str | None
+    substring: bool
     key: str | None
     state: str | None
     since: datetime | float | None
     until: datetime | float | None
+
+
+class CancelKeywords(TypedDict, total=False):
+    """The conditions that select the tasks to cancel."""
+
+    key: str
+    state: str
+    search: str
+    substring: bool
 
 
 class WorkerKeywords(TypedDict, total=False):

@@ -1,4 +1,4 @@
-"""Finds a project's tasks. A name in a message or in the cache never causes an import."""
+"""Finds a project's tasks. A name in a message or a result never causes an import."""
 
 import sys
 from collections.abc import Iterable

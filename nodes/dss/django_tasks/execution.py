@@ -1,7 +1,6 @@
 """Builds the `Worker` that runs a project's Django tasks, and runs one attempt of a task."""
 
 import os
-import secrets
 import socket
 import time
 from collections.abc import Mapping
@@ -15,22 +14,23 @@ from django.tasks import base, signals, task_backends
 from django.utils.json import normalize_json
 
 from dss.base.errors import DssError, Invalid
-from dss.base.task_formats import CANCELLED_REASON, DJANGO_HEADER
+from dss.base.task_formats import CANCELLED_REASON
+from dss.base.task_ids import ID_HEADER
+from dss.client.queues.task_logs import task_id_of
 from dss.client.json_text import json_text
 from dss.client.queues.error_groups import leaves_of
 from dss.client.queues.snooze import snooze_in
 from dss.client.sync import Task, Worker
 from dss.client.worker.attempts import Attempt, current_attempt
 from dss.client.worker.errors import is_rejection
-from dss.client.worker.results import Outcome
+from dss.client.queues.queue import requests_of
+from dss.client.queues.task_waiting import wait_for_end
 from dss.client.worker.tracebacks import format_traceback
 from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
 from dss.django_tasks.discovery import import_task_modules, imported_tasks
-from dss.django_tasks.records import Record, Submission
+from dss.django_tasks.records import TASK_FAILED, Call, Record, last_error, submission_of
 
-ERRORS_KEPT: Final = 10
 TRACEBACK_CHARS_MAX: Final = 8_192
-"""With ERRORS_KEPT, this keeps a record's errors well below the size limit of a cached value."""
 _SCHEDULE_KEYS: Final = ("task", "cron", "timezone", "args", "kwargs", "catch_up")
 
 
@@ -87,7 +87,7 @@ def _add_schedule(
 
 
 class _Execution:
-    """Runs the attempts of one Django task, keeps their records, and sends Django's signals."""
+    """Runs the attempts of one Django task, and sends Django's signals."""
 
     def __init__(self, backend: DssBackend, task: Any, retries: int) -> None:
         self._backend = backend
@@ -107,52 +107,48 @@ class _Execution:
             attempt.raise_if_interrupted()
         except BaseException as error:
             if attempt.is_cancelled:
-                self._end(record, Outcome(time.time(), error=CANCELLED_REASON))
-                raise
-            if attempt.is_requeued or snooze_in(error):
-                record.status, record.worker_ids = "READY", record.worker_ids[:-1]
-                self._save(record)
-                raise
-            record.errors = [*record.errors, _describe(error)][-ERRORS_KEPT:]
-            if len(record.worker_ids) > self._retries or is_rejection(error):
-                record.status = "FAILED"
-                self._end(record, Outcome(time.time(), error=type(leaves_of(error)[0]).__name__))
-            else:
-                record.status = "READY"
-                self._save(record)
+                record.errors.append((TASK_FAILED, CANCELLED_REASON))
+                self._end(record, "FAILED")
+            elif not (attempt.is_requeued or snooze_in(error)):
+                record.errors.append(_describe(error))
+                if attempt.message.tries > self._retries or is_rejection(error):
+                    self._end(record, "FAILED")
             raise
-        self._end(record, Outcome(time.time(), value))
+        record.value = value
+        self._end(record, "SUCCESSFUL")
         return value
 
     def _begin(self, attempt: Attempt, args: list[Any], kwargs: dict[str, Any]) -> Record:
-        message, now_s = attempt.message, time.time()
-        try:
-            submission = msgspec.json.decode(message.headers[DJANGO_HEADER], type=Submission)
-        except KeyError, msgspec.DecodeError:  # a schedule or another program has sent it
-            submission = Submission(secrets.token_hex(16), now_s, int(self._task.priority))
-        record = Record(submission, attempt.name, args, kwargs, attempt.queue, message.id)
-        earlier = None
-        if message.tries > 1 and self._backend.result_ttl_s is not None:
-            with suppress(DssError):
-                earlier = self._backend._records.load(submission.id, [attempt.queue])
-        if earlier is not None:
-            record.errors, record.worker_ids = earlier.errors, earlier.worker_ids
-        # Django counts attempts by worker ids, so those that left no record get an empty one.
-        before = (record.worker_ids + [""] * message.tries)[: message.tries - 1]
-        record.worker_ids = [*before, f"{socket.gethostname()[:48]}:{os.getpid()}"]
-        record.status, record.last_attempted_s = "RUNNING", now_s
-        record.started_s = (earlier.started_s if earlier else None) or now_s
-        self._save(record)
+        message = attempt.message
+        call = Call(submission_of(message.headers, task_id_of(message)), attempt.name, args, kwargs)
+        # Without a task id, the nodes would show the arguments to a token for plain results.
+        if self._backend.result_ttl_s is not None and ID_HEADER in message.headers:
+            # The call is encoded now, because the task may change its arguments.
+            attempt.result_fields = {"call": msgspec.Raw(msgspec.json.encode(call))}
+        record = Record.of(call, attempt.queue, message.id)
+        record.status = "RUNNING"
+        record.set_attempts(message.tries, f"{socket.gethostname()}:{os.getpid()}", time.time())
+        if message.tries > 1:
+            record.errors = self._previous_error(attempt)
         return record
 
-    def _end(self, record: Record, outcome: Outcome) -> None:
-        self._save(record, ended=True)
-        result = record.to_result(self._task, self._backend.alias, outcome)
-        signals.task_finished.send_robust(type(self._backend), task_result=result)
+    def _previous_error(self, attempt: Attempt) -> list[tuple[str, str]]:
+        """Return the error of the previous attempt, if the nodes provide it."""
+        task = {"id": attempt.message.id, "by": "message"}
+        with suppress(DssError):
+            found = self._backend.client.run(
+                lambda aio: wait_for_end(
+                    requests_of(aio.queue(attempt.queue)), task, 0, "task.result"
+                )
+            )
+            return last_error(found.body)
+        return []
 
-    def _save(self, record: Record, *, ended: bool = False) -> None:
-        if (ttl_s := self._backend.result_ttl_s) is not None:
-            self._backend._records.save(record, ttl_s, ended=ended)
+    def _end(self, record: Record, status: str) -> None:
+        record.status = status
+        record.finished_s = time.time()
+        result = record.to_result(self._task, self._backend.alias)
+        signals.task_finished.send_robust(type(self._backend), task_result=result)
 
 
 def _describe(error: BaseException) -> tuple[str, str]:

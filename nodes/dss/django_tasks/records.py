@@ -1,18 +1,6 @@
-"""The state of an enqueued Django task, which the cache stores under the task's result id.
+"""Builds Django's `TaskResult` from a task's message and from what its queue says about it."""
 
-A record holds what Django reports beyond the outcome: the arguments, times and earlier errors. The
-outcome itself is the `Worker`'s, which is stored before the acknowledgement, and also when a task
-is killed. A record can therefore be written on a best-effort basis, so that a cache outage stops
-neither `enqueue` nor the start of a task.
-
-A record has two possible keys. The *shared key* has only the result id, and is the only key that
-older sites and workers know. The *queue key* also has the queue's name, so that a token's scope can
-keep projects apart. A process uses the queue key if its token does not allow the shared key.
-"""
-
-import logging
-import time
-from collections.abc import Iterable
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -20,36 +8,66 @@ import msgspec
 from django.conf import settings
 from django.tasks import base
 
-from dss.base.errors import DssError, Forbidden
-from dss.base.limits import CACHE_TTL_MS_MAX
-from dss.base.names import fitting_key
-from dss.base.task_formats import CANCELLED_REASON
-from dss.client.queues.task_logs import TaskLabel, log_task
-from dss.client.queues.task_status import TaskStatus
-from dss.client.sync import Client
-from dss.client.worker.results import Outcome
-from dss.client.worker.waiting import gone_reason
+from dss.base.task_formats import CANCELLED_REASON, DJANGO_HEADER
+from dss.base.task_states import TaskState
+from dss.client.worker.lookups import failure_reason, gone_reason
 
-PREFIX: Final = "dss/django-tasks/"
-UNFINISHED_TTL_S: Final = 86_400.0
-"""The least time for which the record of a waiting or running task is kept."""
+TASK_FAILED: Final = "dss.client.TaskFailed"
+"""The class of a failure that no exception has caused, such as a crash or a cancellation."""
+TASK_GONE: Final = "dss.client.TaskGone"
 
-_log = logging.getLogger("dss.django")
+_STATUSES: Final[Mapping[str, str]] = {
+    TaskState.WAITING: "READY",
+    TaskState.RETRIED: "READY",
+    TaskState.RUNNING: "RUNNING",
+    TaskState.SUCCEEDED: "SUCCESSFUL",
+}
+"""Django's status for each state. All others are FAILED."""
 
 
 class Submission(msgspec.Struct, frozen=True):
     """What `enqueue` knows about a call, besides the task's name and arguments."""
 
     id: str
-    enqueued_s: float
-    priority: int = 0
+    enqueued_s: float | None
+    """None in the worker, for a task that a schedule or another program has sent."""
+    priority: int | None = 0
+    """None if the task's own priority applies."""
     run_after_s: float | None = None
-    uses_queue_key: bool = False
-    """True if the site cannot read the shared key, whatever the worker's token allows."""
+    uses_queue_key: bool = True
+    """Makes a worker of 0.4.0 cache its `Record` under a key that every token allows."""
+
+
+class Call(msgspec.Struct, frozen=True):
+    """One call of a task. Its message has it, and after a success its result."""
+
+    submission: Submission
+    path: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+
+def submission_of(headers: Mapping[str, str], task_id: str) -> Submission:
+    """Return what a message's sender has stated about its call."""
+    try:
+        submission = msgspec.json.decode(headers[DJANGO_HEADER], type=Submission)
+    except KeyError, msgspec.DecodeError:
+        return Submission(task_id, None, None)
+    return submission
+
+
+def call_in(body: Any, headers: Mapping[str, str], task_id: str) -> Call | None:
+    """Return the call in a message, or None if the message is no task."""
+    if not isinstance(body, dict):
+        return None
+    path, args, kwargs = body.get("task"), body.get("args", []), body.get("kwargs", {})
+    if not (isinstance(path, str) and isinstance(args, list) and isinstance(kwargs, dict)):
+        return None
+    return Call(submission_of(headers, task_id), path, args, kwargs)
 
 
 class Record(msgspec.Struct):
-    """The state of one call of a task."""
+    """The state of one call. Workers of 0.4.0 cache it in this form (cached_records.py)."""
 
     submission: Submission
     path: str
@@ -58,39 +76,47 @@ class Record(msgspec.Struct):
     queue: str
     message_id: str
     status: str = "READY"
-    """READY, RUNNING or FAILED. Only the outcome shows that a task has succeeded."""
     started_s: float | None = None
+    """When the first attempt has started. A queue knows only the start of the last one."""
     last_attempted_s: float | None = None
     errors: list[tuple[str, str]] = []
-    """The path of the exception's class, and the traceback, of the last failed attempts."""
+    """The path of the exception's class, and the traceback, of failed attempts."""
     worker_ids: list[str] = []
+    finished_s: float | None = None
+    value: Any = None
 
-    def apply_unfinished(self, status: TaskStatus) -> None:
-        """Correct the record of a task that waits or runs, as after a redrive or a crash."""
-        # A worker can write the record before the queue has recorded the task's start.
-        if status.state == "waiting" and status.reason != "prefetched":
-            self.status = "READY"
+    @classmethod
+    def of(cls, call: Call, queue: str, message_id: str = "") -> Record:
+        return cls(call.submission, call.path, call.args, call.kwargs, queue, message_id)
+
+    def set_attempts(self, count: int, worker: str, started_s: float | None) -> None:
+        """Describe the last attempt. Django counts attempts by worker ids, so others get ""."""
+        self.worker_ids = [*[""] * (count - 1), worker] if count else []
+        self.last_attempted_s = started_s if count else None
+        self.started_s = started_s if count == 1 else None
+
+    def apply(self, response: Mapping[str, Any]) -> None:
+        """Take the state, the times and the last error from a response to `task.result`."""
+        state = response["state"]
+        self.message_id = response.get("id") or self.message_id
+        self.status = _STATUSES.get(state, "FAILED")
+        if self.submission.enqueued_s is None:
+            enqueued_s = _seconds(response.get("sent_at_ms"))
+            self.submission = msgspec.structs.replace(self.submission, enqueued_s=enqueued_s)
+        started_s = _seconds(response.get("started_at_ms"))
+        self.set_attempts(response.get("attempts") or 0, response.get("worker") or "", started_s)
+        self.errors = last_error(response)
+        if self.status not in ("READY", "RUNNING"):
+            self.finished_s = _seconds(response.get("ended_at_ms"))
+        if state == TaskState.CANCELLED:
+            self.errors.append((TASK_FAILED, CANCELLED_REASON))
+        elif state == TaskState.FAILED:
+            self.errors = self.errors or [(TASK_FAILED, failure_reason(response))]
         elif self.status == "FAILED":
-            self.status = "RUNNING"
+            self.errors.append((TASK_GONE, gone_reason(response)))
 
-    def apply_gone(self, status: TaskStatus) -> Outcome:
-        """Mark a task that has ended without an outcome as failed, and return that failure."""
-        reason = gone_reason(status)
-        if self.status != "FAILED" or status.state in ("expired", "deleted"):
-            self.status = "FAILED"
-            self.errors = [*self.errors, ("dss.client.TaskGone", reason)]
-        return Outcome(
-            status.ended_at.timestamp() if status.ended_at else time.time(), error=reason
-        )
-
-    def to_result(self, task: Any, alias: str, outcome: Outcome | None = None) -> Any:
-        """Return Django's TaskResult for this record and, if the task has ended, its outcome."""
-        status, errors = self.status, self.errors
-        if outcome is not None:
-            has_raised = status == "FAILED" and outcome.error != CANCELLED_REASON
-            if outcome.error is not None and not has_raised:
-                errors = [*errors, ("dss.client.TaskFailed", outcome.error)]
-            status = "SUCCESSFUL" if outcome.error is None else "FAILED"
+    def to_result(self, task: Any, alias: str) -> Any:
+        """Return Django's TaskResult."""
         submission = self.submission
         result = base.TaskResult(
             task=task.using(
@@ -100,101 +126,37 @@ class Record(msgspec.Struct):
                 backend=alias,
             ),
             id=submission.id,
-            status=base.TaskResultStatus(status),
+            status=base.TaskResultStatus(self.status),
             enqueued_at=_datetime(submission.enqueued_s),
             started_at=_datetime(self.started_s),
             last_attempted_at=_datetime(self.last_attempted_s),
-            finished_at=_datetime(None if outcome is None else outcome.finished_s),
+            finished_at=_datetime(self.finished_s),
             args=self.args,
             kwargs=self.kwargs,
             backend=alias,
-            errors=[base.TaskError(exception_class_path=at, traceback=text) for at, text in errors],
+            errors=[
+                base.TaskError(exception_class_path=path, traceback=text)
+                for path, text in self.errors
+            ],
             worker_ids=list(self.worker_ids),
         )
-        if outcome is not None:  # Django's own backends set the frozen field in the same way
-            object.__setattr__(result, "_return_value", outcome.value)
+        # Django's own backends set the frozen field in the same way.
+        object.__setattr__(result, "_return_value", self.value)
         return result
 
 
-class RecordStore:
-    """Reads and writes records under the keys that one client's token allows."""
-
-    def __init__(self, client: Client) -> None:
-        self.client = client
-        self._is_scoped: bool | None = None
-        """True if a shared key was denied. It is remembered, because the nodes log each denial."""
-
-    def needs_queue_keys(self) -> bool:
-        """Return True if the token does not allow shared keys. The first call asks the cache."""
-        if self._is_scoped is None:
-            try:
-                self.client.cache.touch(PREFIX + "access-check", None)  # no record has this id
-            except DssError as error:
-                self._is_scoped = isinstance(error, Forbidden)
-            else:
-                self._is_scoped = False
-        return self._is_scoped
-
-    def save(self, record: Record, ttl_s: float, *, ended: bool = False, new: bool = False) -> None:
-        """Store the record, or log why that has failed.
-
-        Args:
-            ended: the task has ended, so the record expires with its outcome.
-            new: keep an existing record, because a worker may have started the task already.
-        """
-        submission = record.submission
-        if not ended:
-            delay_s = max((submission.run_after_s or 0) - time.time(), 0)
-            ttl_s = min(max(ttl_s, UNFINISHED_TTL_S) + delay_s, CACHE_TTL_MS_MAX / 1_000)
-        write = self.client.cache.add if new else self.client.cache.set
-        try:
-            if not (submission.uses_queue_key or self._is_scoped):
-                try:
-                    write(PREFIX + submission.id, record, ttl=ttl_s)
-                except Forbidden:
-                    self._is_scoped = True
-                else:
-                    return
-            write(_queue_key(record.queue, submission.id), record, ttl=ttl_s)
-        except DssError as error:
-            label = TaskLabel(record.path, submission.id, record.queue, record.message_id)
-            text = "the status of %s was not stored: %s"
-            log_task(_log, logging.WARNING, label, text, error.code)
-
-    def load(self, result_id: str, queues: Iterable[str]) -> Record | None:
-        """Return the record with this id, which belongs to one of `queues`, or None.
-
-        Raises:
-            Forbidden: the token allows none of the record's possible keys.
-        """
-        shared = PREFIX + result_id
-        keys = [_queue_key(queue, result_id) for queue in queues]
-        keys.insert(len(keys) if self._is_scoped else 0, shared)
-        denials = []
-        for key in keys:
-            try:
-                record = self._read(key)
-            except Forbidden as error:
-                denials.append(error)
-                if key == shared:
-                    self._is_scoped = True
-                continue
-            if record is not None:
-                # A worker with a narrower token than the site's continues under the queue key.
-                if key == shared and not record.worker_ids:
-                    return self._read(_queue_key(record.queue, result_id)) or record
-                return record
-        if len(denials) == len(keys):
-            raise denials[0]
-        return None
-
-    def _read(self, key: str) -> Record | None:
-        entry = self.client.cache.entry(key, type=Record)
-        return None if entry is None else entry.value
+def last_error(response: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the last failed attempt in a node's response, if there is one."""
+    if not (error := response.get("error")):
+        return []
+    text = "\n".join(filter(None, [error.get("traceback"), failure_reason(response)]))
+    if path := error.get("exception"):
+        return [(path, f"{text}\n")]  # Python ends a traceback with a line break.
+    return [(TASK_FAILED, text)]
 
 
-def _queue_key(queue: str, result_id: str) -> str:
-    return fitting_key(f"{PREFIX}{queue}/{result_id}")
+def _seconds(unix_ms: int | None) -> float | None:
+    return None if unix_ms is None else unix_ms / 1_000
 
 
 def _datetime(time_s: float | None) -> datetime | None:

@@ -9,6 +9,7 @@ from opentelemetry.trace import INVALID_SPAN, Span
 from dss.base.task_formats import OUTBOX_HEADER
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
+from dss.client.queues.task_headers import task_headers
 from dss.client.worker import prepared_calls, sending
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox import rows
@@ -64,14 +65,16 @@ def patches() -> Iterator[Patch]:
 
 
 def _send_task(send: Function) -> Function:
-    async def call(queue: str, body: dict[str, Any], options: Mapping[str, Any], *more: Any) -> Any:
+    async def call(client: Any, queue: str, name: str, message: dict[str, Any], *more: Any) -> Any:
         if not is_enabled():
-            return await send(queue, body, options, *more)
-        span, scope = start_send(options.get("queue", queue), {TASK_NAME: body["task"]})
+            return await send(client, queue, name, message, *more)
+        span, scope = start_send(queue, {TASK_NAME: name})
         with scope:
-            message_id = await send(queue, body, options, *more)
-            span.set_attribute(MESSAGE_ID, message_id)
-            return message_id
+            if headers := trace_headers():
+                message = with_headers(message, headers)
+            response = await send(client, queue, name, message, *more)
+            span.set_attribute(MESSAGE_ID, response["id"])
+            return response
 
     return call
 
@@ -103,7 +106,9 @@ def _encode_row(encode: Function) -> Function:
             return encode(row_id, task_call)
         span, scope = start_send(task_call.queue, {TASK_NAME: task_call.name, MESSAGE_ID: row_id})
         with scope:
-            message = {"body_json": task_call.body, "headers": own | {OUTBOX_HEADER: row_id}}
+            # The row's own headers count towards its limit.
+            stored = task_headers(row_id, task_call.kind, own) | {OUTBOX_HEADER: row_id}
+            message = {"body_json": task_call.body, "headers": stored}
             headers = with_headers(message, headers_of(span))["headers"]
             return encode(
                 row_id, task_call._replace(options={**task_call.options, "headers": headers})

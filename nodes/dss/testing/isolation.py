@@ -22,7 +22,7 @@ MOVE_S: Final = 30.0
 _POLL_S: Final = 0.05
 _CLOSING_ITERATIONS: Final = 3
 """An aborted stream needs this many iterations of its loop to end its pool and its near cache."""
-_SHARED_CLIENTS: Final = {"dss.django.cache": "_clients", "dss.django_tasks.backend": "_stores"}
+_SHARED_CLIENTS: Final = {"dss.django.cache": "_clients", "dss.django_tasks.backend": "_clients"}
 """The dictionaries in which integrations keep a client whatever DSS_ENDPOINTS is, by module."""
 
 

@@ -5,13 +5,15 @@ Durations are seconds or timedeltas in this API, and milliseconds on the wire.
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, Unpack
 
-from dss.base.errors import NotFound
+from dss.base.errors import Invalid, NotFound
 from dss.base.limits import VISIBILITY_MS_DEFAULT
 from dss.client.affinity import to_io_thread
 from dss.client.checks import Duration
 from dss.client.keywords import (
+    CancelKeywords,
     DeadLetterKeywords,
     HistoryKeywords,
     KeyLimitKeywords,
@@ -40,7 +42,7 @@ from dss.client.queues.requests import QueueRequests, given, id_or_receipt
 from dss.client.queues.settings import wire_settings
 from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
-from dss.client.queues.task_status import TaskStatus
+from dss.client.queues.task_status import Cancellations, TaskStatus, status_of
 from dss.client.transport.channel import Channel
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
@@ -59,9 +61,8 @@ class Queue:
         await queue.ack(*await queue.receive(10, wait=1))
     """
 
-    def __init__(self, channel: Channel, name: str, results: task_lookups.Results) -> None:
+    def __init__(self, channel: Channel, name: str) -> None:
         self.name = name
-        self._results = results
         self._channel = channel
         self._requests = QueueRequests(channel, name)
 
@@ -127,11 +128,12 @@ class Queue:
         return checked(await in_order(self._requests.call, "send", field, items, batches), check)
 
     async def withdraw(self, *ids: Message | str, check: bool = True) -> list[Result]:
-        """Delete messages by id before they are consumed.
+        """Delete messages before they are consumed, by their ids or those from `Task.send`.
 
         A leased message fails with Conflict (`leased`), and one that is gone fails with NotFound.
         """
-        return await self._requests.each("withdraw", "ids", [_id(one) for one in ids], ids, check)
+        message_ids = await task_lookups.message_ids(self._requests, list(map(_id, ids)))
+        return await self._requests.each("withdraw", "ids", message_ids, ids, check)
 
     # --- receiving and settling -----------------------------------------------------------
 
@@ -300,20 +302,29 @@ class Queue:
         newest: bool = False,
         state: str | None = None,
         key: str | None = None,
+        search: str | None = None,
+        substring: bool = False,
     ) -> list[PeekedMessage]:
         """Return the oldest messages, or the newest, without receiving them.
 
         Args:
             state: return only messages that are "ready", "leased", "delayed" or "behind".
             key: return only messages with this key.
+            search: words that the task's name, arguments, key or error must all have, or a whole
+                id.
+            substring: find `search` also inside words and ids.
         """
         args = given(limit=limit, newest=newest, state=state, key=key)
-        while True:  # A node that has searched many messages in vain returns an empty page.
+        args |= task_lookups.search_arguments(search, substring)
+        found: list[PeekedMessage] = []
+        while True:  # A node that has searched many messages returns a short page.
             page = await self._requests.call("peek", args)
-            found = [peeked_of(one) for one in page["items"]]
-            if found or page.get("next") is None:
+            items = list(map(peeked_of, page["items"]))
+            found = items + found if newest else found + items
+            is_complete = len(found) >= limit or (search is None and found)
+            if is_complete or page.get("next") is None:
                 return found
-            args["cursor"] = page["next"]
+            args |= {"cursor": page["next"], "limit": limit - len(found)}
 
     async def busiest_keys(self, limit: int = 10) -> list[dict[str, Any]]:
         """Return up to 100 keys of a fair queue, starting with the one that has the most messages.
@@ -366,12 +377,9 @@ class Queue:
 
         Args:
             id: the id that `send` returned, or that Celery, Dramatiq or Django has given to the
-                task. Only the latter needs a search of the queue and its history.
+                task.
         """
         return await task_lookups.status(self._requests, id)
-
-    async def _stored_status(self, id: str) -> TaskStatus:
-        return await task_lookups.stored_status(self._requests, id)
 
     async def watch(
         self, id: str, *, keepalive: Duration | None = None
@@ -385,19 +393,48 @@ class Queue:
             keepalive: seconds after which an unchanged status is yielded again, so that a web
                 server can notice that its client has left.
         """
-        async for status in task_lookups.watch(self._requests, id, self.status, keepalive):
+        async for status in task_lookups.watch(self.name, partial(self.status, id), keepalive):
             yield status
 
     async def cancel(self, id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
         """Cancel a task, whether it waits or runs, and return its status afterwards.
 
         Check the `state`: the task may have ended in another way first. A task that is still
-        `running` is not retried, unless Celery or Dramatiq sends it again as a new message.
+        `running` is not retried.
 
         Args:
             wait: seconds to wait for a worker to give up the task. None waits without limit.
         """
-        return await task_lookups.cancel(self._requests, id, wait, self._results.notify)
+        task = {"id": task_lookups.checked_id(id)}
+        return status_of(await task_lookups.cancel(self._requests, task, wait))
+
+    async def cancel_many(
+        self,
+        *,
+        name: str | None = None,
+        all: bool = False,
+        wait: Duration = CANCEL_WAIT_S,
+        **match: Unpack[CancelKeywords],
+    ) -> Cancellations:
+        """Cancel all unfinished tasks that meet the given conditions, and count them.
+
+        No matching task starts once the nodes have accepted the request. Besides `name`, the
+        conditions are:
+
+        * `key`: the message's key.
+        * `state`: "waiting" or "running".
+        * `search`, `substring`: as in `peek`.
+
+        Args:
+            name: the task's exact name.
+            all: pass True to cancel every task. Otherwise a condition is required.
+            wait: seconds to wait for the workers to give up their tasks, up to 30.
+        """
+        if name is None and not all and not match.keys() - {"substring"}:
+            raise Invalid("cancel_many needs a condition, such as name=…, or else all=True")
+        return await task_lookups.cancel_many(
+            self._requests, match, wait, name=name, everything=all
+        )
 
     async def history(self, **match: Unpack[HistoryKeywords]) -> AsyncIterator[TaskStatus]:
         """Yield the ended tasks that meet all given conditions, most recently sent first.
@@ -406,7 +443,7 @@ class Queue:
 
         * `id`: the id of the message or of its task.
         * `name`: the task's exact name.
-        * `search`: a text in the task's name, id, key or arguments, in any case.
+        * `search`, `substring`: as in `peek`.
         * `key`: the message's key.
         * `state`: how the task has ended, such as "failed".
         * `since`, `until`: the range of the task's end, as datetimes or Unix seconds.
@@ -415,18 +452,19 @@ class Queue:
             yield status
 
     async def rerun(self, id: str) -> str:
-        """Send an entry of the history again, or redrive a dead letter. Return the message's id.
+        """Send an entry of the history again, or redrive a dead letter. Return the task's id.
 
-        This deletes the earlier result of a Celery, Dramatiq or Django task.
+        A task keeps its id, and its earlier result is outdated. For a message without a task id,
+        this returns the id of the new message.
 
         Raises:
             Conflict: the task has not ended, or the queue no longer has its message.
         """
-        return await task_lookups.rerun(self._requests, id, self._results.outdating)
+        return await task_lookups.rerun(self._requests, id)
 
     # --- dead letters ---------------------------------------------------------------------
 
-    async def dead_letters(self, **match: Unpack[DeadLetterKeywords]) -> AsyncIterator[DeadLetter]:
+    async def dead_letters(self, *, search: str | None = None, substring: bool = False, **match: Unpack[DeadLetterKeywords]) -> AsyncIterator[DeadLetter]:
         """Yield all dead letters, or those that meet all given conditions, page by page.
 
         * `reason`: the exact reason, or "" for none.
@@ -434,8 +472,10 @@ class Queue:
         * `cause`: "nacked", "rejected", "expired" or "ttl".
         * `group`: the id of a group in the HTTP API's summary of reasons.
         * `source`: select the messages that this other queue has moved to its `dead_letter_queue`.
+
+        `search` and `substring` select letters as in `peek`.
         """
-        args: dict[str, Any] = dict(match)
+        args = {**match, **task_lookups.search_arguments(search, substring)}
         while True:
             page = await self._requests.call("dead.list", args)
             for one in page["items"]:
@@ -484,7 +524,7 @@ class Queue:
                 f"give either dead letters or conditions ({', '.join(match)}), not both"
             )
         chosen = [letters] if isinstance(letters, DeadLetter | str) else letters
-        ids = [_id(one) for one in chosen]
+        ids = await task_lookups.message_ids(self._requests, list(map(_id, chosen)))
         return sum(
             [
                 (await self._requests.call(op, {"ids": part, **more}))["count"]

@@ -4,102 +4,79 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
-from functools import partial
-from typing import Any, Final, Literal, NamedTuple
-
-import msgspec
+from typing import Any, Final, Literal
 
 from dss.base.backoff import Backoff
-from dss.base.errors import DssError, Forbidden, Invalid, NotFound
+from dss.base.errors import Invalid, NotFound
 from dss.base.limits import WAIT_MS_MAX
-from dss.base.task_formats import Notifications
-from dss.client.checks import Duration, check_wait, seconds_of
+from dss.base.task_ids import fitting_id, is_own_id
+from dss.base.task_states import UNFINISHED, TaskState
+from dss.client.checks import Duration, check_seconds, check_wait, seconds_of
 from dss.client.clock import clock_s
-from dss.client.keywords import HistoryKeywords
+from dss.client.keywords import CancelKeywords, HistoryKeywords
+from dss.client.queues.batches import slices
 from dss.client.queues.leases import retry_during_outage
 from dss.client.queues.requests import QueueRequests, given
 from dss.client.queues.task_logs import TaskLabel, log_task
-from dss.client.queues.task_status import TaskStatus, status_of
+from dss.client.queues.task_status import Cancellations, TaskStatus, status_of
+from dss.client.queues.task_waiting import request
 
 CANCEL_WAIT_S: Final = 10.0
 """Two heartbeats, and the five seconds in which a task's subprocesses are stopped."""
 WATCH_BACKOFF: Final = Backoff(0.1, 1.0, factor=1.3)
-"""The intervals at which a watcher polls. Each change starts them again."""
-_MAY_CONTINUE: Final = ("retried", "acknowledged", "unknown")
-"""The states of a message whose Celery or Dramatiq task may have a later message."""
+"""The intervals at which a watcher polls for progress. Each change starts them again."""
 
-Notify = Callable[[Notifications], Awaitable[DssError | None]]
-"""Executes the notifications of a cancelled task, which need the cache. Returns an error, if any.
-"""
-Outdating = Callable[[str, TaskLabel], AbstractAsyncContextManager[None]]
-"""Encloses a rerun, and deletes the earlier result under a cache key."""
-IdKind = Literal["message"] | None
+IdKind = Literal["message", "task"] | None
 """With "message", a node does not search the queue for an id that no message can have."""
 
 _log = logging.getLogger("dss.client")
 
 
-class Results(NamedTuple):
-    """What a queue does to the stored results of its tasks, which are in the cache."""
-
-    notify: Notify
-    outdating: Outdating
-
-
-async def status(queue: QueueRequests, task_id: str, *, by: IdKind = None) -> TaskStatus:
-    return status_of(await _call(queue, "task.status", given(id=_checked(task_id), by=by)))
-
-
-async def stored_status(queue: QueueRequests, task_id: str) -> TaskStatus:
-    """Return what a task's message alone shows. This never waits for a worker's heartbeat."""
-    return status_of(await _call(queue, "task.status", {"id": task_id, "heartbeats": False}))
-
-
-async def _call(queue: QueueRequests, op: str, args: dict[str, Any]) -> dict[str, Any]:
-    """Send a request that returns a status. No task is known in a queue that does not exist."""
-    try:
-        return dict(await queue.call(op, args))
-    except NotFound as error:
-        if error.code != "unknown_queue":
-            raise
-        return {"state": "unknown"}
-
-
-def _checked(task_id: str) -> str:
+def checked_id(task_id: str) -> str:
     if not isinstance(task_id, str) or not task_id:
         raise Invalid(f"a task's id is the string that its send returned, not {task_id!r:.60}")
-    return str(task_id)  # In a `def` task, `send` returns a subclass, which cannot be encoded.
+    return task_id
+
+
+async def status(queue: QueueRequests, task_id: str) -> TaskStatus:
+    return status_of(await _call(queue, "task.status", {"id": checked_id(task_id)}))
+
+
+async def stored_status(queue: QueueRequests, task_id: str, *, by: IdKind = None) -> TaskStatus:
+    """Return what the partition alone shows. This never waits for a worker's heartbeat."""
+    return status_of(await _call(queue, "task.status", given(id=task_id, by=by, heartbeats=False)))
+
+
+async def _call(queue: QueueRequests, op: str, args: Mapping[str, Any]) -> dict[str, Any]:
+    return await request(queue.channel, op, {"queue": queue.name, **args})
+
+
+async def message_ids(queue: QueueRequests, ids: Sequence[str]) -> list[str]:
+    """Replace the ids that `Task.send` has returned with those of their messages, if known."""
+
+    async def message_id(task_id: str) -> str:
+        return (await stored_status(queue, task_id, by="task")).id or task_id
+
+    found: dict[str, str] = {}
+    for part in slices([given_id for given_id in ids if is_own_id(given_id)]):
+        found.update(zip(part, await asyncio.gather(*map(message_id, part)), strict=True))
+    return [found.get(given_id, given_id) for given_id in ids]
 
 
 async def watch(
-    queue: QueueRequests,
-    task_id: str,
-    lookup: Callable[[str], Awaitable[TaskStatus]],
-    keepalive: Duration | None,
+    queue: str, lookup: Callable[[], Awaitable[TaskStatus]], keepalive: Duration | None
 ) -> AsyncIterator[TaskStatus]:
-    """Yield a task's status, and each change up to its end. Repeat it after `keepalive`.
-
-    Args:
-        lookup: returns the status for an id. Only the first lookup needs to search for a task id.
-    """
-
-    async def read(message_id: str) -> TaskStatus:
-        found = await lookup(message_id)
-        if found.state in _MAY_CONTINUE and message_id != task_id:
-            return await lookup(task_id)
-        return found
-
-    message_id, shown, polls = _checked(task_id), None, 0
+    """Yield a task's status, and each change up to its end. Repeat it after `keepalive`."""
+    shown, polls = None, 0
     keepalive_s = math.inf if keepalive is None else seconds_of("keepalive", keepalive)
     if not keepalive_s > 0:
         raise Invalid(f"keepalive is a positive number of seconds, or None, not {keepalive!r:.60}")
     repeat_at_s = math.inf
     while True:
-        current = await retry_during_outage(queue.name, partial(read, message_id))
-        message_id = current.id or message_id
+        current = await retry_during_outage(queue, lookup)
         has_changed = _essence(current) != shown
         if has_changed:
             shown, polls = _essence(current), 0
@@ -121,61 +98,77 @@ def _essence(status: TaskStatus) -> tuple[object, ...]:
 
 
 async def cancel(
-    queue: QueueRequests,
-    task_id: str,
-    wait: Duration | None,
-    notify: Notify | None,
-    *,
-    by: IdKind = None,
-) -> TaskStatus:
-    """Cancel a task, and notify its callers. Return its status at its end, or after `wait`."""
+    queue: QueueRequests, task: Mapping[str, str], wait: Duration | None
+) -> dict[str, Any]:
+    """Cancel a task, and return the node's response at its end, or after `wait`.
+
+    Args:
+        task: the arguments that name the task: `id`, and possibly `by` and `name`.
+    """
     deadline_s = clock_s() + check_wait(wait)
-    by_task_id = given(id=_checked(task_id), by=by)
-    # If the response to the cancellation is lost, its retry may no longer find the task's message.
-    body = await _call(queue, "task.status", by_task_id | {"notifications": True})
-    before, prepared = status_of(body), body.get("notifications")
-    # The node follows a message that was retried or acknowledged to its task's newest message.
-    if before.is_final and before.state not in ("cancelled", "retried", "acknowledged"):
-        return before
-    request = by_task_id | given(id=before.id)
     while True:
         wait_ms = round(1_000 * max(0.0, min(deadline_s - clock_s(), WAIT_MS_MAX / 1_000)))
-        body = await _call(queue, "task.cancel", request | {"wait_ms": wait_ms})
-        after = status_of(body)
-        if after.state in _MAY_CONTINUE and request != by_task_id:
-            request = by_task_id
-        elif after.is_final or clock_s() >= deadline_s:
+        response = await _call(queue, "task.cancel", {**task, "wait_ms": wait_ms})
+        if response["state"] not in UNFINISHED or clock_s() >= deadline_s:
             break
-    if after.state != "cancelled" or notify is None:
-        return after
-    steps = body.get("notifications")
-    if steps is None and "task" not in body and before.state == "waiting":
-        steps = prepared
-    if steps and (error := await notify(msgspec.convert(steps, Notifications))):
-        label = TaskLabel(before.name, before.task_id or task_id, queue.name, after.id)
+    if reason := response.get("not_notified"):
+        label = TaskLabel(response.get("name"), task["id"], queue.name, response.get("id"))
         text = "%s was cancelled, but its result was not stored: %s"
-        log_task(_log, logging.WARNING, label, text, error)
-    return after
+        log_task(_log, logging.WARNING, label, text, reason)
+    return response
+
+
+async def cancel_many(
+    queue: QueueRequests,
+    match: CancelKeywords,
+    wait: Duration,
+    *,
+    name: str | None = None,
+    everything: bool = False,
+) -> Cancellations:
+    """Cancel the tasks that meet all conditions, in one request."""
+    known = CancelKeywords.__annotations__
+    if unknown := match.keys() - known:
+        raise TypeError(f"there is no condition {min(unknown)!r}; there are: {', '.join(known)}")
+    # Ignoring a condition that is None by mistake would cancel more tasks than intended.
+    if absent := [condition for condition, value in match.items() if value is None]:
+        raise Invalid(f"the condition {absent[0]!r} is None: give it a value, or omit it")
+    wait_ms = check_seconds("wait", wait)
+    if wait_ms > WAIT_MS_MAX:
+        raise Invalid(f"wait is at most {WAIT_MS_MAX // 1_000} s for many tasks, not {wait!r}")
+    args = given(**match, name=name, all=everything or None, wait_ms=wait_ms)
+    response = await _call(queue, "task.cancel_many", args)
+    if count := response.get("not_notified"):
+        _log.warning(
+            "queue %r: %d tasks were cancelled, but their results were not stored: %s",
+            queue.name, count, response.get("not_notified_reason"),
+        )  # fmt: skip
+    return Cancellations(
+        cancelled=response.get("cancelled", 0),
+        cancelling=response.get("cancelling", 0),
+        finished=response.get("finished", 0),
+    )
 
 
 async def check_may_cancel(queue: QueueRequests, absent_id: str) -> None:
     """Raise as `cancel` would if the token or the nodes do not allow it. No message has the id."""
-    await _call(queue, "task.cancel", {"id": absent_id, "by": "message", "wait_ms": 0})
+    await _call(queue, "task.cancel", {"id": absent_id, "by": "message", "name": "-", "wait_ms": 0})
 
 
-async def rerun(queue: QueueRequests, task_id: str, outdating: Outdating) -> str:
-    """Run an ended task again, and delete its earlier result. Return the id of its message."""
-    args = {"id": _checked(task_id)}
-    body: dict[str, Any] = {"state": "unknown"}
-    with suppress(Forbidden):  # The rerun itself needs only `queue.manage`.
-        body = await _call(queue, "task.status", args | {"notifications": True})
-    before, key = status_of(body), body.get("result_key")
-    if before.is_final and before.id:  # This avoids a second search.
-        args = {"id": before.id, "by": "message"}
-    args["dedup_id"] = secrets.token_urlsafe(12)
-    label = TaskLabel(before.name, before.task_id or task_id, queue.name, before.id)
-    async with outdating(key, label) if key else nullcontext():
-        return str((await queue.call("task.rerun", args))["id"])
+async def rerun(queue: QueueRequests, task_id: str) -> str:
+    """Run an ended task again. Return its task id, or that of its new message if it has none."""
+    args = {"id": checked_id(task_id), "dedup_id": secrets.token_urlsafe(12)}
+    response = await queue.call("task.rerun", args)
+    if reason := response.get("not_deleted"):
+        label = TaskLabel(None, response.get("task_id") or task_id, queue.name, response["id"])
+        text = "%s runs again, but callers get its earlier result until it starts: %s"
+        log_task(_log, logging.WARNING, label, text, reason)
+    return str(response.get("task_id") or response["id"])
+
+
+def search_arguments(search: str | None, substring: bool) -> dict[str, Any]:
+    """Return the arguments of a search. `substring` makes a node of 0.4.0 refuse it."""
+    return {} if search is None else {"search": search, "substring": bool(substring)}
 
 
 async def history(queue: QueueRequests, match: HistoryKeywords) -> AsyncIterator[TaskStatus]:
@@ -183,6 +176,7 @@ async def history(queue: QueueRequests, match: HistoryKeywords) -> AsyncIterator
     if unknown := match.keys() - known:
         raise TypeError(f"history has no condition {min(unknown)!r}; it has: {', '.join(known)}")
     args = given(**match)
+    args |= search_arguments(args.pop("search", None), args.pop("substring", False))
     for name in ("since", "until"):
         with suppress(KeyError):
             args[f"{name}_ms"] = _unix_ms(name, args.pop(name))

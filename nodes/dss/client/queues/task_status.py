@@ -14,7 +14,7 @@ from dss.base.task_states import UNFINISHED, TaskState
 class TaskStatus:
     """The state of a task. A field is None if it does not apply, or is not known.
 
-    A bearer token needs `queue.peek` for the task's name, arguments, key, progress and error.
+    A bearer token needs `queue.peek` for the task's arguments, key, progress and error.
 
     Example:
         def summary(status: TaskStatus) -> str:
@@ -77,6 +77,23 @@ class TaskStatus:
     def to_json(self) -> str:
         """Return the fields as one line of JSON, with times in ISO 8601."""
         return msgspec.json.encode(self).decode()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cancellations:
+    """What a cancellation of many tasks has done.
+
+    Example:
+        counts = await client.queue("tasks").cancel_many(name="export")
+        print(counts.cancelled, counts.cancelling)
+    """
+
+    cancelled: int = 0
+    """How many tasks have ended as `cancelled`."""
+    cancelling: int = 0
+    """How many are marked as cancelled, but were still running at the end of the wait."""
+    finished: int = 0
+    """How many have ended in another way before their workers could stop them."""
 
 
 def status_of(body: Mapping[str, Any]) -> TaskStatus:

@@ -83,6 +83,11 @@ async def wait_for_end(
         except (Indeterminate, *RETRYABLE):
             if clock_s() >= deadline_s:
                 raise
+        except asyncio.CancelledError:
+            if is_long_poll:  # The request stays in flight until the node responds.
+                asyncio.get_running_loop().call_later(args["wait_ms"] / 1_000, long_polls.pop)
+                is_long_poll = False
+            raise
         else:
             state = body["state"]
             if state == TaskState.MOVED and body.get("location") and moves < MOVES_MAX:

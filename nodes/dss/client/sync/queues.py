@@ -6,6 +6,7 @@ from typing import Any, Unpack
 
 from dss.client.checks import Duration
 from dss.client.keywords import (
+    CancelKeywords,
     DeadLetterKeywords,
     HistoryKeywords,
     KeyLimitKeywords,
@@ -19,7 +20,7 @@ from dss.client.queues.new_messages import NewMessage, listed
 from dss.client.queues.queue import LEASE_S
 from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
-from dss.client.queues.task_status import TaskStatus
+from dss.client.queues.task_status import Cancellations, TaskStatus
 from dss.client.sync.loop_thread import Wrapper
 from dss.client.sync.worker import Consumer
 
@@ -170,9 +171,11 @@ class Queue(Wrapper[queues.Queue]):
         newest: bool = False,
         state: str | None = None,
         key: str | None = None,
+        search: str | None = None,
+        substring: bool = False,
     ) -> list[PeekedMessage]:
         """Return the oldest messages, or the newest, without receiving them."""
-        return self._loop.run(self._inner.peek(limit, newest=newest, state=state, key=key))
+        return self._loop.run(self._inner.peek(limit, newest=newest, state=state, key=key, search=search, substring=substring))
 
     def busiest_keys(self, limit: int = 10) -> list[dict[str, Any]]:
         """Return the keys of a fair queue that have the most messages, with their counts."""
@@ -213,17 +216,28 @@ class Queue(Wrapper[queues.Queue]):
         """Cancel a task, whether it waits or runs, and return its status afterwards."""
         return self._loop.run(self._inner.cancel(id, wait=wait))
 
+    def cancel_many(
+        self,
+        *,
+        name: str | None = None,
+        all: bool = False,
+        wait: Duration = CANCEL_WAIT_S,
+        **match: Unpack[CancelKeywords],
+    ) -> Cancellations:
+        """Cancel all unfinished tasks that meet the given conditions, and count them."""
+        return self._loop.run(self._inner.cancel_many(name=name, all=all, wait=wait, **match))
+
     def history(self, **match: Unpack[HistoryKeywords]) -> Iterator[TaskStatus]:
         """Yield the ended tasks that meet all conditions in `match`, most recently sent first."""
         yield from self._loop.iterate(self._inner.history(**match))
 
     def rerun(self, id: str) -> str:
-        """Send an entry of the history again, or redrive a dead letter. Return the message's id."""
+        """Send an entry of the history again, or redrive a dead letter. Return the task's id."""
         return self._loop.run(self._inner.rerun(id))
 
-    def dead_letters(self, **match: Unpack[DeadLetterKeywords]) -> Iterator[DeadLetter]:
+    def dead_letters(self, *, search: str | None = None, substring: bool = False, **match: Unpack[DeadLetterKeywords]) -> Iterator[DeadLetter]:
         """Yield all dead letters, or those that meet all conditions in `match`, page by page."""
-        yield from self._loop.iterate(self._inner.dead_letters(**match))
+        yield from self._loop.iterate(self._inner.dead_letters(search=search, substring=substring, **match))
 
     def redrive(
         self,

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, overload
 
 from dss.client.checks import Duration
 from dss.client.client import Client
-from dss.client.keywords import Scalar, TaskKeywords, TaskSendKeywords
+from dss.client.keywords import CancelKeywords, Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.queues import consumer
 from dss.client.queues.messages import Message
 from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
-from dss.client.queues.task_status import TaskStatus
+from dss.client.queues.task_status import Cancellations, TaskStatus
+from dss.client.worker.lookups import Lookup, worker_lookup
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.worker.base import WorkerBase, log_to_terminal
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
@@ -102,14 +103,17 @@ class Task[**P, R](SendableTask[P, R]):
         self._worker = worker
 
     def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Enqueue a call of the task, and return the message's id."""
+        """Enqueue a call of the task, and return its id."""
         body = self.body(args, kwargs)
         return self._worker.connected().run(partial(self._send, body))
 
-    def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Enqueue a call once the transaction on Django's default database has committed."""
+    def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Enqueue a call once Django's default database has committed, and return its id now."""
         client = self._worker.connected()
-        self._on_commit(self.body(args, kwargs), lambda body: client.run(partial(self._send, body)))
+        return self._on_commit(
+            self.body(args, kwargs),
+            lambda body, task_id: client.run(partial(self._send, body, task_id=task_id)),
+        )
 
     @overload
     def result[S: Scalar](
@@ -124,26 +128,23 @@ class Task[**P, R](SendableTask[P, R]):
         return self._worker.connected().run(partial(self._result, message_id, wait))
 
     def status(self, message_id: str) -> TaskStatus:
-        """Return the state of a call of the task."""
-        return self._worker.connected().run(partial(self._status, message_id))
+        """Return the state of a call of the task. The id of any other task is `unknown`."""
+        return self._worker.connected().run(lambda inner: self._lookup(message_id, inner).status())
 
     def watch(self, message_id: str, *, keepalive: Duration | None = None) -> Iterator[TaskStatus]:
         """Yield a call's status, and again after each change, until the call has ended."""
-        client = self._worker.connected()
-
-        async def start(inner: Client) -> AsyncIterator[TaskStatus]:
-            return self._watch(message_id, keepalive, inner)
-
-        async def following(_: Client) -> TaskStatus | None:
-            return await anext(changes, None)
-
-        changes = client.run(start)
-        while (status := client.run(following)) is not None:
-            yield status
+        yield from _watch(self._worker.connected(), partial(self._lookup, message_id), keepalive)
 
     def cancel(self, message_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
         """Cancel a call, whether it waits or runs, and return its status afterwards."""
-        return self._worker.connected().run(partial(self._cancel, message_id, wait))
+        client = self._worker.connected()
+        return client.run(lambda inner: self._lookup(message_id, inner).cancel(wait))
+
+    def cancel_all(
+        self, *, wait: Duration = CANCEL_WAIT_S, **match: Unpack[CancelKeywords]
+    ) -> Cancellations:
+        """Cancel the task's calls in its queue, or those that match, and count them."""
+        return self._worker.connected().run(partial(self._cancel_all, match, wait))
 
     def with_options(self, **options: Unpack[TaskSendKeywords]) -> Self:
         """Return a copy of the task whose `send` uses these options of `Queue.send`."""
@@ -211,6 +212,18 @@ class Worker(WorkerBase[BlockingClient]):
         """Enqueue calls from `Task.prepare` in batches, and return their ids in the same order."""
         return self.connected().run(partial(send_calls, listed_calls(calls)))
 
+    def status(self, task_id: str) -> TaskStatus:
+        """Do as `Task.status` for a call of any of the worker's tasks."""
+        return self.connected().run(lambda inner: worker_lookup(self, task_id, inner).status())
+
+    def watch(self, task_id: str, *, keepalive: Duration | None = None) -> Iterator[TaskStatus]:
+        """Do as `Task.watch` for a call of any of the worker's tasks."""
+        yield from _watch(self.connected(), partial(worker_lookup, self, task_id), keepalive)
+
+    def cancel(self, task_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
+        """Do as `Task.cancel` for a call of any of the worker's tasks."""
+        return self.connected().run(lambda inner: worker_lookup(self, task_id, inner).cancel(wait))
+
     def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`. Log to stderr unless logging is set up."""
         log_to_terminal()
@@ -228,3 +241,17 @@ class Worker(WorkerBase[BlockingClient]):
             else:
                 with stoppable:
                     self._work_as_parent(blocking.run, work_as_child)
+
+
+def _watch(
+    client: BlockingClient, lookup: Callable[[Client], Lookup], keepalive: Duration | None
+) -> Iterator[TaskStatus]:
+    async def start(inner: Client) -> AsyncIterator[TaskStatus]:
+        return lookup(inner).watch(keepalive)
+
+    async def following(_: Client) -> TaskStatus | None:
+        return await anext(changes, None)
+
+    changes = client.run(start)
+    while (status := client.run(following)) is not None:
+        yield status

@@ -135,7 +135,7 @@ def wait_s(role: str, op: str, args: Any) -> float:
     operation = OPERATIONS[role].get(op)
     if operation is None or not isinstance(args, dict):
         return 0.0
-    return float(args.get("wait_ms", operation.wait_ms)) / 1_000
+    return max(float(args.get("wait_ms", 0)), operation.wait_ms) / 1_000
 
 
 def upload_s(size_bytes: int) -> float:

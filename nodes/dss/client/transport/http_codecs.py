@@ -72,6 +72,16 @@ def _message(args: dict[str, Any]) -> dict[str, Any]:
     return body
 
 
+def _settlement(args: dict[str, Any]) -> Parts:
+    """Encode an ack or a reject, with the JSON of its results embedded."""
+    if "results" not in args:
+        return _json(args)
+    results = [None if item is None else dict(item) for item in args["results"]]
+    for item in filter(None, results):
+        item["value"] = msgspec.Raw(item.pop("value_json"))
+    return _json({**args, "results": results})
+
+
 def _query(args: dict[str, Any]) -> Parts:
     """Encode the arguments as a query string."""
     return Parts(query=urlencode(args))
@@ -134,6 +144,7 @@ def _found_body(reply: Reply) -> Any:
 JSON: Final = Codec(_json, _json_body)
 SETTINGS: Final = Codec(lambda args: _json(args["settings"]), _json_body)
 MESSAGE: Final = Codec(_messages, _json_body)
+SETTLEMENT: Final = Codec(_settlement, _json_body)
 QUERY: Final = Codec(_query, _json_body)
 VALUE: Final = Codec(_value, _value_body)
 ITEMS: Final = Codec(_items, _json_body)

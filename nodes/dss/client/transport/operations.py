@@ -137,7 +137,7 @@ QUEUE: Final[Mapping[str, Operation]] = {
     # Messages in a lost response are redelivered after their visibility timeout.
     "receive": Operation("POST", _QUEUE + "/receive", idempotent=True),
     "ack": Operation(
-        "POST", _QUEUE + "/ack", idempotent=True, adjust_retried=_accept_stale_receipts
+        "POST", _QUEUE + "/ack", idempotent=True, codec=http_codecs.SETTLEMENT, adjust_retried=_accept_stale_receipts
     ),
     "nack": Operation(
         "POST", _QUEUE + "/nack", idempotent=True, adjust_retried=_accept_stale_receipts
@@ -146,7 +146,7 @@ QUEUE: Final[Mapping[str, Operation]] = {
         "POST", _QUEUE + "/release", idempotent=True, adjust_retried=_accept_stale_receipts
     ),
     "reject": Operation(
-        "POST", _QUEUE + "/reject", idempotent=True, adjust_retried=_accept_stale_receipts
+        "POST", _QUEUE + "/reject", idempotent=True, codec=http_codecs.SETTLEMENT, adjust_retried=_accept_stale_receipts
     ),
     "extend": Operation("POST", _QUEUE + "/extend", idempotent=True),
     # Not idempotent: on a retry, a missing message may have been withdrawn or delivered.
@@ -186,6 +186,8 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "task.cancel": Operation(
         "POST", _QUEUE + "/tasks/cancel", idempotent=True, wait_ms=TASK_SEARCH_MS
     ),
+    # Not idempotent: a retry would count only the tasks that the first attempt left.
+    "task.cancel_many": Operation("POST", _QUEUE + "/tasks/cancel-many", wait_ms=SWEEP_WAIT_MS),
     "task.rerun": Operation("POST", _QUEUE + "/tasks/rerun", wait_ms=TASK_SEARCH_MS),
     "task.history": Operation(
         "GET", _QUEUE + "/tasks/history", idempotent=True, codec=http_codecs.QUERY

@@ -106,7 +106,7 @@ class Retries:
         return response
 
     def _is_within_default_limit(self, error: DssError, _: float, retry_at_s: float) -> bool:
-        if error.code == "queue_full" and not retries_full_queue.get():
+        if error.code in ("queue_full", "results_full") and not retries_full_queue.get():
             return False
         wait_s: float = self._args.get("wait_ms", 0) / 1_000
         return retry_at_s <= max(self._first_failure_s + RETRY_S, self._started_s + wait_s)

@@ -1,9 +1,10 @@
 """Calls of tasks that are encoded now and sent later, and sending many of them in batches."""
 
-import secrets
+import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import suppress
+from typing import Any, Final
 
 import msgspec
 
@@ -18,9 +19,14 @@ from dss.client.queues.batches import Result, in_order, slices
 from dss.client.queues.new_messages import NewMessage, in_batches, message_arguments
 from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.settings import create_queue
+from dss.base.task_ids import ID_HEADER
+from dss.client.queues import task_lookups
+from dss.client.queues.requests import QueueRequests
+from dss.client.queues.task_headers import task_headers
+from dss.client.worker.task_owner import OwnedTask
 
-if TYPE_CHECKING:
-    from dss.client.worker.sending import SendableTask
+SURVIVOR_LOOKUP_S: Final = 5.0
+"""How long a merged send waits to learn the id of the surviving task."""
 
 _OPTIONS: Final = frozenset(TaskSendKeywords.__annotations__)
 _ENCODED_OPTIONS: Final = frozenset(NewMessage.__struct_fields__) - {"body"}
@@ -40,7 +46,7 @@ class PreparedCall(msgspec.Struct, frozen=True):
         print(await worker.send_many(mail.prepare(user) for user in range(1_000)))
     """
 
-    task: SendableTask[..., Any]
+    task: OwnedTask
     """The task, with the options of its `with_options`."""
     body: bytes
     """The message's body as JSON text. Later changes to the arguments do not affect it."""
@@ -49,7 +55,7 @@ class PreparedCall(msgspec.Struct, frozen=True):
         return f"<prepared call of task {self.task.name!r}>"  # arguments may be confidential
 
 
-def prepare_call(task: SendableTask[..., Any], body: dict[str, Any]) -> PreparedCall:
+def prepare_call(task: OwnedTask, body: dict[str, Any]) -> PreparedCall:
     """Encode a message body. Raise now for a bad option, or for a body that is too large."""
     if unknown := task._options.keys() - _OPTIONS:
         raise Invalid(
@@ -65,27 +71,55 @@ def prepare_call(task: SendableTask[..., Any], body: dict[str, Any]) -> Prepared
             limit=BODY_BYTES_MAX,
         )
     call = PreparedCall(task, text)
-    if task._options:
-        request_arguments(text, task._options)  # validates the durations
+    if task._send_options:
+        _wire_options(task._send_options)  # validates the durations
     return call
 
 
-def send_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of `Queue.send` for one send of a task that has these options."""
-    result = dict(options)
-    result.pop("queue", None)
-    if result.get("dedup_id") is None:  # With one, the client retries after an unknown outcome.
-        result["dedup_id"] = secrets.token_urlsafe(12)
-    if result.get("delay"):
-        result["delay"] = max(seconds_of("delay", result["delay"]), 0)  # the past means now
-    return result
+def task_message(body: bytes, task_id: str, kind: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a call as the arguments of a send request.
+
+    Args:
+        kind: the `header` of the task's `TaskKind`.
+        options: the options of `Queue.send`.
+    """
+    # With a `dedup_id`, the client retries a send after an unknown outcome.
+    message: dict[str, Any] = {"body_json": body, "dedup_id": task_id[12:]}
+    headers = None
+    if options:
+        message |= _wire_options(options)
+        headers = message.get("headers")
+    message["headers"] = task_headers(task_id, kind, headers)
+    return message
 
 
-def request_arguments(body: bytes, task_options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a call as an item of a send request. It gets a new `dedup_id` unless it has one."""
-    options = send_options(task_options)
-    encoded = {name: options.pop(name) for name in options.keys() & _ENCODED_OPTIONS}
-    return message_arguments(None, **encoded) | options | {"body_json": body}
+def _wire_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    others = dict(options)
+    encoded = {name: others.pop(name) for name in others.keys() & _ENCODED_OPTIONS}
+    if encoded.get("delay"):
+        encoded["delay"] = max(seconds_of("delay", encoded["delay"]), 0)  # the past means now
+    if not isinstance(encoded.get("headers"), Mapping | None):
+        raise Invalid(f"headers is a dict of strings, not {type(encoded['headers']).__name__}")
+    fields = message_arguments(None, **encoded) | others
+    del fields["body_json"]
+    return fields
+
+
+def may_merge(options: Mapping[str, Any]) -> bool:
+    """Return False if a send with these options can be a duplicate only of its own first attempt."""
+    return options.get("dedup_id") is not None or options.get("unique_id") is not None
+
+
+async def surviving_id(queue: QueueRequests, message_id: str, task_id: str) -> str:
+    """Return the id of the task into whose message the send of `task_id` was merged.
+
+    The send has succeeded, so a failed lookup returns `task_id`, which leads to the same task.
+    """
+    with suppress(DssError, TimeoutError):
+        async with asyncio.timeout(SURVIVOR_LOOKUP_S):
+            status = await task_lookups.stored_status(queue, message_id, by="message")
+        return status.task_id or status.id or task_id
+    return task_id
 
 
 def listed_calls(calls: Iterable[PreparedCall]) -> list[PreparedCall]:
@@ -129,14 +163,24 @@ async def send_calls(calls: Sequence[PreparedCall], client: Client) -> list[str]
     for queue, indexes in indexes_by_queue.items():
         for part in slices(indexes):
             batch = [calls[index] for index in part]
-            messages = [request_arguments(call.body, call.task._send_options) for call in batch]
+            messages = [
+                task_message(call.body, call.task._new_id(), call.task._kind, call.task._send_options)
+                for call in batch
+            ]
             results = await send_batch(client.queue(queue), batch, messages)
+            merged: dict[int, str] = {}
             errors: dict[int, DssError] = {}
-            for index, result in zip(part, results, strict=True):
-                if result.error is None:
-                    ids[index] = str(result.id)
-                else:
+            for index, message, result in zip(part, messages, results, strict=True):
+                if result.error is not None:
                     errors[index] = result.error
+                    continue
+                ids[index] = message["headers"][ID_HEADER]
+                if result.duplicate and may_merge(calls[index].task._send_options):
+                    merged[index] = str(result.id)
+            if merged:
+                requests = requests_of(client.queue(queue))
+                lookups = [surviving_id(requests, merged[index], ids[index]) for index in merged]
+                ids.update(zip(merged, await asyncio.gather(*lookups), strict=True))
             if errors:
                 raise _partial_failure(len(calls), ids, errors)
     return [ids[index] for index in range(len(calls))]
@@ -145,7 +189,7 @@ async def send_calls(calls: Sequence[PreparedCall], client: Client) -> list[str]
 async def send_batch(
     queue: Queue, calls: Sequence[PreparedCall], messages: Sequence[dict[str, Any]]
 ) -> list[Result]:
-    """Send the `request_arguments` of calls to one queue, which is created if it is missing.
+    """Send the `task_message`s of calls to one queue, which is created if it is missing.
 
     Return a result for each call, also if the request has failed.
     """

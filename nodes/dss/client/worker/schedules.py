@@ -37,6 +37,8 @@ from dss.client.errors import RETRYABLE
 from dss.client.json_text import json_text
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.new_messages import message_arguments
+from dss.client.queues.task_headers import task_headers
+from dss.base.task_ids import ID_HEADER
 from dss.client.worker.cron import Cron
 from dss.client.worker.sending import SendableTask
 
@@ -91,7 +93,7 @@ class _Marker(msgspec.Struct, frozen=True):
     next_s: float | None = None
     """The time of the run after `run_s`."""
     message_id: str | None = None
-    """The message of the run at `sent_s`."""
+    """The task id of the run at `sent_s`. A worker of 0.4.0 writes its message id."""
     request: str | None = None
     """The body of the HTTP request that sends an extra run. As text, its numbers stay exact."""
 
@@ -218,6 +220,9 @@ def _request_of(schedule: Schedule) -> str | None:
             schedule.body, **{name: options[name] for name in _REQUEST_OPTIONS if name in options}
         )
         del fields["body_json"]
+        # The console adds a new task id to each run.
+        fields["headers"] = task_headers("", schedule.task._kind, fields.get("headers"))
+        del fields["headers"][ID_HEADER]
         if options.get("ttl_ms") is not None:
             fields["ttl_ms"] = options["ttl_ms"]
         text = json_text({"body": schedule.body, **fields})

@@ -21,9 +21,9 @@ from dss.base.errors import Invalid
 from dss.base.redaction import conceal
 from dss.client.checks import Duration
 from dss.client.client import Client, Connection, connect
-from dss.client.keywords import ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
+from dss.client.keywords import CancelKeywords, ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
-from dss.client.queues.task_status import TaskStatus
+from dss.client.queues.task_status import Cancellations, TaskStatus
 from dss.client.user_code import run_user_code
 from dss.client.worker.attempts import (
     abandoned_threads_block_exit,
@@ -35,15 +35,11 @@ from dss.client.worker.default_client import default_client
 from dss.client.worker.lifespan import Lifespan, LifespanClients
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
 from dss.client.worker.processes import Parent
-from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
+from dss.client.worker.sending import RESULT_WAIT_S, SendableTask, SendBody
 from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
-from dss.client.worker.thread_sends import (
-    BlockingInThreads,
-    BlockingSendMany,
-    WorkerLoop,
-    with_plain_ids,
-)
+from dss.client.worker.thread_sends import BlockingInThreads, BlockingSendMany, WorkerLoop
+from dss.client.worker.lookups import worker_lookup
 
 
 class Task[**P, R](SendableTask[P, R]):
@@ -72,13 +68,13 @@ class Task[**P, R](SendableTask[P, R]):
         if self.is_async:
             # Starlette's `BackgroundTasks` awaits an object only if its `__call__` is `async def`.
             vars(self)["__call__"] = function
-        vars(self)["send"] = BlockingInThreads.of(self.send, worker._sending_loop, returns_id=True)
-        vars(self)["result"] = BlockingInThreads.of(self.result, worker._waiting_loop)
-        for method in (self.status, self.cancel):
+        for method in (self.send, self.result, self.status, self.cancel, self.cancel_all):
             vars(self)[method.__name__] = BlockingInThreads.of(method, worker._sending_loop)
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Enqueue a call of the task, and return the message's id.
+        """Enqueue a call of the task, and return its id.
+
+        A call that a `dedup_id` or `unique_id` has merged returns the id of the surviving task.
 
         In a `def` task or handler, it blocks. Type checkers accept only `send_blocking` there.
 
@@ -94,21 +90,21 @@ class Task[**P, R](SendableTask[P, R]):
     def send_blocking(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call like `send`, from a `def` task or another thread without an event loop."""
         send = self._blocking_sender("send_blocking", self._worker.connected())
-        return send(self.body(with_plain_ids(args), with_plain_ids(kwargs)))
+        return send(self.body(args, kwargs), None)
 
-    def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Enqueue a call once the transaction on Django's default database has committed.
+    def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Enqueue a call once Django's default database has committed, and return its id now.
 
         A rollback discards the call. Outside a transaction, it is sent at once. Like Django's
         transactions, this method blocks, so use it in a `def` task or through `sync_to_async`.
         """
         send = self._blocking_sender("send_on_commit", self._worker.connected())
-        self._on_commit(self.body(with_plain_ids(args), with_plain_ids(kwargs)), send)
+        return self._on_commit(self.body(args, kwargs), send)
 
-    def _blocking_sender(self, method: str, client: Client) -> Callable[[dict[str, Any]], str]:
+    def _blocking_sender(self, method: str, client: Client) -> SendBody:
         """Return a function that sends a message body, and blocks the calling thread meanwhile."""
         send = _blocking(method, self._send, client)
-        return lambda body: str(send(body, client))
+        return lambda body, task_id: send(body, client, None, task_id)
 
     @overload
     async def result[S: Scalar](
@@ -142,19 +138,28 @@ class Task[**P, R](SendableTask[P, R]):
         return await self._result(message_id, wait, self._worker.connected())
 
     async def status(self, message_id: str) -> TaskStatus:
-        """Do as `Queue.status` for a call. A stored result also shows how the call has ended."""
-        return await self._status(message_id, self._worker.connected())
+        """Do as `Queue.status` for a call of this task. The id of any other task is `unknown`."""
+        return await self._lookup(message_id, self._worker.connected()).status()
 
     async def watch(
         self, message_id: str, *, keepalive: Duration | None = None
     ) -> AsyncIterator[TaskStatus]:
         """Yield a call's status after each change, until the call has ended. See `Queue.watch`."""
-        async for status in self._watch(message_id, keepalive, self._worker.connected()):
+        async for status in self._lookup(message_id, self._worker.connected()).watch(keepalive):
             yield status
 
     async def cancel(self, message_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
         """Cancel a call, whether it waits or runs, and return its status. See `Queue.cancel`."""
-        return await self._cancel(message_id, wait, self._worker.connected())
+        return await self._lookup(message_id, self._worker.connected()).cancel(wait)
+
+    async def cancel_all(
+        self, *, wait: Duration = CANCEL_WAIT_S, **match: Unpack[CancelKeywords]
+    ) -> Cancellations:
+        """Cancel the task's calls in its queue, or those that match. See `Queue.cancel_many`.
+
+        Calls that are still in an outbox are not cancelled.
+        """
+        return await self._cancel_all(match, wait, self._worker.connected())
 
     def with_options(self, **options: Unpack[TaskSendKeywords]) -> Self:
         """Return a copy of the task whose `send` uses these options of `Queue.send`.
@@ -226,6 +231,8 @@ class Worker(WorkerBase[Client]):
 
     def _init_subclass_state(self) -> None:
         vars(self)["send_many"] = BlockingSendMany.of(self.send_many, self._sending_loop)
+        for method in (self.status, self.cancel):
+            vars(self)[method.__name__] = BlockingInThreads.of(method, self._sending_loop)
         self._lifespan_clients = LifespanClients()
 
     @overload
@@ -265,7 +272,7 @@ class Worker(WorkerBase[Client]):
                 dataclasses and whatever pydantic validates, and refuse those that would arrive
                 changed. With False, the task and its callers get plain JSON.
             queue: the task's queue, instead of the worker's.
-            result_ttl: store the task's outcome in the cache for this many seconds, for `result`.
+            result_ttl: keep the task's result and status for this many seconds, for `result`.
         """
         retry_policy = RetryPolicy.of(name, retries, pause, pause_max, timeout, convert, result_ttl)
         options = {} if queue is None else {"queue": queue}
@@ -297,6 +304,21 @@ class Worker(WorkerBase[Client]):
         """Enqueue calls like `send_many`, from a `def` task or another thread without a loop."""
         client = self.connected()
         return _blocking("send_many_blocking", send_calls, client)(listed_calls(calls), client)
+
+    async def status(self, task_id: str) -> TaskStatus:
+        """Do as `Task.status` for a call of any of the worker's tasks."""
+        return await worker_lookup(self, task_id, self.connected()).status()
+
+    async def watch(
+        self, task_id: str, *, keepalive: Duration | None = None
+    ) -> AsyncIterator[TaskStatus]:
+        """Do as `Task.watch` for a call of any of the worker's tasks."""
+        async for status in worker_lookup(self, task_id, self.connected()).watch(keepalive):
+            yield status
+
+    async def cancel(self, task_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
+        """Do as `Task.cancel` for a call of any of the worker's tasks."""
+        return await worker_lookup(self, task_id, self.connected()).cancel(wait)
 
     async def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`, then shut down gracefully.
@@ -401,13 +423,6 @@ class Worker(WorkerBase[Client]):
                 if affinity.open and affinity.loop.is_running():
                     return WorkerLoop(affinity.loop, affinity._pid)
         return None
-
-    def _waiting_loop(self) -> WorkerLoop | None:
-        """Return the running event loop through which other threads wait for results."""
-        if self.client is None or self._lifespan_clients.clients:
-            return self._sending_loop()
-        # A program that has set `client` may hand the coroutine to its loop from another thread.
-        return self._loop
 
     @asynccontextmanager
     async def _in_process(self) -> AsyncIterator[None]:

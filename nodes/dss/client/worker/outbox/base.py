@@ -2,7 +2,7 @@
 
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from dss.base.errors import Invalid
@@ -15,9 +15,7 @@ from dss.client.worker.outbox.rows import SENT, Call, NewRow, Row, new_id, new_r
 from dss.client.worker.outbox.session import CHANNEL
 from dss.client.worker.outbox.table import Statement, Table, insertions, qualified_name
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls
-
-if TYPE_CHECKING:
-    from dss.client.worker.base import WorkerBase
+from dss.client.worker.task_owner import TaskOwner
 
 KEEP_S: Final = 86_400.0
 KEEP_S_MAX: Final = 3_660 * 86_400
@@ -40,10 +38,7 @@ UNCOMMITTED: Final = (
 class OutboxBase:
     """The base class of the integrations' `Outbox`. It registers itself with its worker."""
 
-    _keeps_messages = False
-    """True if a row keeps its task's arguments after it has been relayed."""
-
-    def __init__(self, worker: WorkerBase[Any], keep: Duration) -> None:
+    def __init__(self, worker: TaskOwner, keep: Duration) -> None:
         if not hasattr(worker, "_outboxes"):
             raise Invalid(f"an Outbox takes a DSS Worker first, not {type(worker).__name__}")
         worker._check_idle()
@@ -78,7 +73,7 @@ class OutboxBase:
                     "worker too. Both can use the same table"
                 )
             keep_s = self._keep_s + (task.retry_policy.result_ttl or 0)
-            call = Call(task.name, task.queue, prepared.body, task._send_options)
+            call = Call(task.name, task.queue, prepared.body, task._send_options, task._kind)
             rows.append(new_row(new_id(), call, keep_s))
         return rows
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -24,9 +24,7 @@ from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.transport.retries import retries_full_queue
 from dss.client.worker.outbox.rows import EXPIRED, Row, decode_message, now_ms
 from dss.client.worker.outbox.table import BATCH_ROWS, Table
-
-if TYPE_CHECKING:
-    from dss.client.worker.base import WorkerBase
+from dss.client.worker.task_owner import TaskOwner
 
 SEND_S: Final = 30.0
 """How long rows are sent after they were read. Another relay may have sent them since, so this must
@@ -50,13 +48,12 @@ class Outcomes:
     sends nothing, instead of repeating the same rows beyond the deduplication window.
     """
 
-    def __init__(self, table: Table, *, keep_messages: bool) -> None:
+    def __init__(self, table: Table) -> None:
         self.sent: dict[Row, str] = {}
         self.expired: list[Row] = []
         self.refused: dict[tuple[str, int], list[Row]] = {}
         """The rows by their error and their backoff in ms."""
         self._table = table
-        self._keep_messages = keep_messages
 
     def __bool__(self) -> bool:
         return bool(self.sent or self.expired or self.refused)
@@ -77,7 +74,7 @@ class Outcomes:
         was_first = True
         while self.sent:
             part = dict(islice(self.sent.items(), BATCH_ROWS))
-            count = await self._table.mark_sent(part, keep_messages=self._keep_messages)
+            count = await self._table.mark_sent(part)
             was_first = was_first and count == len(part)
             for row in part:
                 del self.sent[row]
@@ -110,13 +107,13 @@ def outgoing(rows: Sequence[Row], outcomes: Outcomes) -> Iterator[Outgoing]:
         if message.has_expired(age_ms):
             outcomes.expired.append(row._replace(message=None))
         else:
-            yield Outgoing(row, message.arguments(age_ms))
+            yield Outgoing(row, message.with_task_id(row.id).arguments(age_ms))
 
 
 async def forward(
     queue: Queue,
     items: Sequence[Outgoing],
-    worker: WorkerBase[Any],
+    worker: TaskOwner,
     outcomes: Outcomes,
     time_limit_s: float = SEND_S,
 ) -> None:
@@ -136,7 +133,7 @@ async def forward(
 
 
 async def _send_in_order(
-    queue: Queue, items: Sequence[Outgoing], worker: WorkerBase[Any], outcomes: Outcomes
+    queue: Queue, items: Sequence[Outgoing], worker: TaskOwner, outcomes: Outcomes
 ) -> None:
     remaining = iter(items)
     batches = in_batches([item.arguments for item in items])

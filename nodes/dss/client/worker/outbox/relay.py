@@ -76,7 +76,7 @@ class Relay:
         self._client = client
         self._table = Table(Connection(outbox._database()))
         self._name = f"outbox {self._table.connection.database.table}"
-        self._outcomes = Outcomes(self._table, keep_messages=outbox._keeps_messages)
+        self._outcomes = Outcomes(self._table)
         self._role: Role = "standby"
         self._wake = asyncio.Event()
         self._resign = asyncio.Event()

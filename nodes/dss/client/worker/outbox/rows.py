@@ -1,9 +1,8 @@
 """The format of an outbox's rows: their ids, and the messages that they hold."""
 
-import re
 import time
-import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
@@ -20,8 +19,9 @@ from dss.base.limits import (
     NAME_BYTES_MAX,
 )
 from dss.base.names import has_dot_segment, size_if_too_long
-from dss.base.task_formats import OUTBOX_HEADER
-from dss.client.worker.prepared_calls import request_arguments
+from dss.base.task_formats import DJANGO_HEADER, OUTBOX_HEADER
+from dss.client.worker.prepared_calls import task_message
+from dss.base.task_ids import ID_HEADER, KIND_HEADER, OUTBOX_ORIGIN, TaskKind, fitting_name, new_task_id
 
 PENDING: Final = "pending"
 SENT: Final = "sent"
@@ -31,7 +31,6 @@ EXPIRED: Final = "expired"
 
 MESSAGE_BYTES_MAX: Final = BODY_BYTES_MAX - 4 * NAME_BYTES_MAX
 """This leaves space for the rest of the request that sends the message."""
-_ID: Final = re.compile(r"[0-9a-f]{32}")
 _ID_TIME_DIGITS: Final = 12
 
 _HeaderText = Annotated[str, Meta(max_length=HEADER_CHARS_MAX)]
@@ -61,6 +60,19 @@ class StoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
     def has_expired(self, age_ms: int) -> bool:
         return self.ttl_ms is not None and self.ttl_ms <= age_ms
 
+    def with_task_id(self, row_id: str) -> StoredMessage:
+        """Give a message that 0.4.0 has written its row's id as its task id."""
+        if ID_HEADER in self.headers or (name := self.task_name()) is None:
+            return self
+        kind = TaskKind("django" if DJANGO_HEADER in self.headers else "worker", 0, fitting_name(name))
+        headers = {**self.headers, ID_HEADER: row_id, KIND_HEADER: kind.header}
+        return msgspec.structs.replace(self, headers=headers)
+
+    def task_name(self) -> str | None:
+        with suppress(msgspec.DecodeError, ValueError, LookupError, TypeError, RecursionError):
+            return str(msgspec.json.decode(self.body)["task"])
+        return None
+
     def arguments(self, age_ms: int) -> dict[str, Any]:
         """Return the request's arguments. The delay and the TTL began when the row was created."""
         arguments = {
@@ -88,6 +100,10 @@ class Call(NamedTuple):
     body: bytes
     options: Mapping[str, Any]
     """The options of `Queue.send`."""
+    kind: str
+    """The `header` of the task's `TaskKind`."""
+    id_suffix: str = ""
+    """What follows the row's id in the task's id."""
 
 
 class NewRow(NamedTuple):
@@ -112,7 +128,7 @@ class Row(NamedTuple):
     message_id: str | None
     error: str | None
     message: bytes | None
-    """None once the row has been relayed, unless its reader needs the arguments afterwards."""
+    """None once the row has been relayed, except for a Django task that 0.4.0 has relayed."""
 
     @staticmethod
     def of(values: Sequence[Any]) -> Row:
@@ -129,13 +145,8 @@ def now_ms() -> int:
 
 
 def new_id() -> str:
-    """Return an id of 32 hexadecimal digits. It starts with the time, to keep an index dense."""
-    return uuid.uuid7().hex
-
-
-def is_row_id(text: object) -> bool:
-    """Return True for the form of a row's id, which no message's id has."""
-    return isinstance(text, str) and _ID.fullmatch(text) is not None
+    """Return the id of a row, which is also that of its task."""
+    return new_task_id(OUTBOX_ORIGIN)
 
 
 def id_age_s(row_id: str) -> float:
@@ -179,10 +190,10 @@ def new_row(row_id: str, call: Call, keep_s: float) -> NewRow:
 
 def encode_message(row_id: str, call: Call) -> bytes:
     """Return the JSON of a `StoredMessage`, which is not validated yet."""
-    fields = request_arguments(call.body, {"dedup_id": row_id} | _without_none(call.options))
+    options = {"dedup_id": row_id} | _without_none(call.options)
+    fields = task_message(call.body, row_id + call.id_suffix, call.kind, options)
     fields["body"] = msgspec.Raw(fields.pop("body_json"))
-    # The id comes last, because a task may pass on the headers of its own message.
-    fields["headers"] = {**fields.get("headers", {}), OUTBOX_HEADER: row_id}
+    fields["headers"][OUTBOX_HEADER] = row_id
     return msgspec.json.encode(fields)
 
 

@@ -171,12 +171,11 @@ class Table:
             whole.get(row.id, row) for row in rows if row.message is not None or row.id in whole
         ]
 
-    async def mark_sent(self, message_ids: Mapping[Row, str], *, keep_messages: bool) -> int:
+    async def mark_sent(self, message_ids: Mapping[Row, str]) -> int:
         """Record the rows' messages. Return how many of them no other relay had recorded."""
         start = (
             f"UPDATE {self._by_key} SET state = '{SENT}', error = NULL, due_ms = keep_ms + ?, "
-            f"{'' if keep_messages else 'message = NULL, '}"
-            f"message_id = CASE id {'WHEN ? THEN ? ' * len(message_ids)}END"
+            f"message = NULL, message_id = CASE id {'WHEN ? THEN ? ' * len(message_ids)}END"
         )
         pairs = [value for row, sent in message_ids.items() for value in (row.id, sent)]
         # This overrides another end, which was wrong if the message has reached its queue.
