@@ -29,6 +29,7 @@ from dss.base.errors import (
     Unavailable,
     WrongRole,
 )
+from dss.base.task_states import TaskState
 from dss.client.cache.cache import Cache
 from dss.client.cache.module_level import cached
 from dss.client.cache.values import Entry
@@ -46,7 +47,6 @@ from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.task_status import Cancellations, TaskStatus
-from dss.base.task_states import TaskState
 from dss.client.rate import Rate
 from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall

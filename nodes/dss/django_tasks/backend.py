@@ -151,7 +151,9 @@ class DssBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no types
             "at": run_after_s,
             "headers": {DJANGO_HEADER: msgspec.json.encode(submission).decode()},
         }
-        kind = TaskKind("django", round(1_000 * (self.result_ttl_s or 0)), fitting_name(path)).header
+        kind = TaskKind(
+            "django", round(1_000 * (self.result_ttl_s or 0)), fitting_name(path)
+        ).header
         if self._outbox is not None:
             call = rows.Call(path, queue, body, options, kind, tag)
             self._outbox._insert([rows.new_row(own_id, call, KEEP_S + (self.result_ttl_s or 0))])
@@ -184,9 +186,9 @@ class DssBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no types
         if record is None or record.submission.id != result_id:
             raise exceptions.TaskResultDoesNotExist(result_id)
         attempt = current_attempt.get()
-        if attempt and (attempt.queue, attempt.message.id) == (record.queue, record.message_id):
-            if record.status == "READY":  # The queue has not recorded this task's start yet.
-                record.status = "RUNNING"
+        is_own = attempt is not None and attempt.task_id == result_id
+        if is_own and record.status == "READY":  # The queue has not recorded its start yet.
+            record.status = "RUNNING"
         return record
 
     def _find(self, result_id: str) -> Record | None:

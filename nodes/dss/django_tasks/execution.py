@@ -16,15 +16,14 @@ from django.utils.json import normalize_json
 from dss.base.errors import DssError, Invalid
 from dss.base.task_formats import CANCELLED_REASON
 from dss.base.task_ids import ID_HEADER
-from dss.client.queues.task_logs import task_id_of
 from dss.client.json_text import json_text
 from dss.client.queues.error_groups import leaves_of
+from dss.client.queues.queue import requests_of
 from dss.client.queues.snooze import snooze_in
+from dss.client.queues.task_waiting import wait_for_end
 from dss.client.sync import Task, Worker
 from dss.client.worker.attempts import Attempt, current_attempt
 from dss.client.worker.errors import is_rejection
-from dss.client.queues.queue import requests_of
-from dss.client.queues.task_waiting import wait_for_end
 from dss.client.worker.tracebacks import format_traceback
 from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
 from dss.django_tasks.discovery import import_task_modules, imported_tasks
@@ -120,7 +119,7 @@ class _Execution:
 
     def _begin(self, attempt: Attempt, args: list[Any], kwargs: dict[str, Any]) -> Record:
         message = attempt.message
-        call = Call(submission_of(message.headers, task_id_of(message)), attempt.name, args, kwargs)
+        call = Call(submission_of(message.headers, attempt.task_id), attempt.name, args, kwargs)
         # Without a task id, the nodes would show the arguments to a token for plain results.
         if self._backend.result_ttl_s is not None and ID_HEADER in message.headers:
             # The call is encoded now, because the task may change its arguments.

@@ -10,7 +10,7 @@ from django.tasks.base import DEFAULT_TASK_QUEUE_NAME
 from django.tasks.exceptions import TaskResultDoesNotExist
 
 from dss.base.errors import DssError
-from dss.base.limits import BODY_BYTES_MAX, QUEUES_MAX
+from dss.base.limits import BODY_BYTES_MAX, LIST_ITEMS_MAX, QUEUES_MAX
 from dss.base.task_ids import queue_tag
 from dss.base.task_states import TaskState
 from dss.client.client import Client
@@ -117,9 +117,10 @@ async def _queues_with_tag(client: Client, tag: str, queues: Collection[str]) ->
 async def _all_queues(client: Client) -> list[str]:
     """Return the names of the queues that the bearer token may describe."""
     names: list[str] = []
-    args: dict[str, Any] = {"queue": "", "limit": 1_000}
+    args: dict[str, Any] = {"limit": LIST_ITEMS_MAX}
+    requests = requests_of(client.queue(DEFAULT_TASK_QUEUE_NAME))
     while True:
-        page = (await client._queues.call("queue.list", args))[1]
+        page = await requests.call("queue.list", args)
         names += [item["name"] for item in page["items"]]
         if page.get("next") is None:
             return names
@@ -175,7 +176,9 @@ def _add_attempts(record: Record, cached: Record | None) -> None:
     if cached is None or not cached.worker_ids or cached.message_id != record.message_id:
         return
     has_raised = cached.status == "FAILED" or record.status != "FAILED"
-    ending = [] if has_raised else [error for error in record.errors[-1:] if error[0] == TASK_FAILED]
+    ending = (
+        [] if has_raised else [error for error in record.errors[-1:] if error[0] == TASK_FAILED]
+    )
     record.errors = [*cached.errors, *ending] or record.errors
     record.worker_ids = cached.worker_ids
     record.started_s = cached.started_s

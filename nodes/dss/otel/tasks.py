@@ -1,6 +1,6 @@
 """Spans for sending a worker's tasks, and for each attempt to run one."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 

@@ -230,7 +230,7 @@ def test_rerun__starts_without_the_earlier_result_retries_and_age(site):
 
 
 def test_rerun__deletes_the_earlier_result_before_it_starts(site, monkeypatch):
-    monkeypatch.setattr("dss.client_common.task_tracker.BLOCKING_LOOKUP_S", TIMEOUT_S)
+    monkeypatch.setattr("dss.client.sync.task_tracker.BLOCKING_LOOKUP_S", TIMEOUT_S)
     worker = site.worker()
     message = site.send("task", "return")
     site.expect(message, state="succeeded")
@@ -256,7 +256,7 @@ def test_cancelled_step__ends_the_wait_for_its_pipeline(site):
 
 @pytest.mark.parametrize("is_sender", [True, False])
 def test_redrive__outdates_the_stored_failure(site, monkeypatch, is_sender):
-    monkeypatch.setattr("dss.client_common.task_tracker.BLOCKING_LOOKUP_S", TIMEOUT_S)
+    monkeypatch.setattr("dss.client.sync.task_tracker.BLOCKING_LOOKUP_S", TIMEOUT_S)
     worker = site.worker()
     message = site.send("task", "fail")
     site.expect(message, state="failed")

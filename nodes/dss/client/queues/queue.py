@@ -464,7 +464,13 @@ class Queue:
 
     # --- dead letters ---------------------------------------------------------------------
 
-    async def dead_letters(self, *, search: str | None = None, substring: bool = False, **match: Unpack[DeadLetterKeywords]) -> AsyncIterator[DeadLetter]:
+    async def dead_letters(
+        self,
+        *,
+        search: str | None = None,
+        substring: bool = False,
+        **match: Unpack[DeadLetterKeywords],
+    ) -> AsyncIterator[DeadLetter]:
         """Yield all dead letters, or those that meet all given conditions, page by page.
 
         * `reason`: the exact reason, or "" for none.

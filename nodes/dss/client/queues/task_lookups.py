@@ -10,10 +10,10 @@ from datetime import datetime
 from typing import Any, Final, Literal
 
 from dss.base.backoff import Backoff
-from dss.base.errors import Invalid, NotFound
+from dss.base.errors import Invalid
 from dss.base.limits import WAIT_MS_MAX
-from dss.base.task_ids import fitting_id, is_own_id
-from dss.base.task_states import UNFINISHED, TaskState
+from dss.base.task_ids import is_own_id
+from dss.base.task_states import UNFINISHED
 from dss.client.checks import Duration, check_seconds, check_wait, seconds_of
 from dss.client.clock import clock_s
 from dss.client.keywords import CancelKeywords, HistoryKeywords

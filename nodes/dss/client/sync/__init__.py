@@ -32,6 +32,7 @@ from dss.base.errors import (
     WrongRole,
 )
 from dss.base.redaction import scrubbed
+from dss.base.task_states import TaskState
 from dss.client import client as aio
 from dss.client.cache.values import Entry
 from dss.client.checks import Duration
@@ -46,7 +47,6 @@ from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.task_status import Cancellations, TaskStatus
-from dss.base.task_states import TaskState
 from dss.client.rate import Rate
 from dss.client.sync.cache import Cache
 from dss.client.sync.locks import Election, Held, LockHandle, RwLock, Session

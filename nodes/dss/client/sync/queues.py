@@ -175,7 +175,11 @@ class Queue(Wrapper[queues.Queue]):
         substring: bool = False,
     ) -> list[PeekedMessage]:
         """Return the oldest messages, or the newest, without receiving them."""
-        return self._loop.run(self._inner.peek(limit, newest=newest, state=state, key=key, search=search, substring=substring))
+        return self._loop.run(
+            self._inner.peek(
+                limit, newest=newest, state=state, key=key, search=search, substring=substring
+            )
+        )
 
     def busiest_keys(self, limit: int = 10) -> list[dict[str, Any]]:
         """Return the keys of a fair queue that have the most messages, with their counts."""
@@ -235,9 +239,17 @@ class Queue(Wrapper[queues.Queue]):
         """Send an entry of the history again, or redrive a dead letter. Return the task's id."""
         return self._loop.run(self._inner.rerun(id))
 
-    def dead_letters(self, *, search: str | None = None, substring: bool = False, **match: Unpack[DeadLetterKeywords]) -> Iterator[DeadLetter]:
+    def dead_letters(
+        self,
+        *,
+        search: str | None = None,
+        substring: bool = False,
+        **match: Unpack[DeadLetterKeywords],
+    ) -> Iterator[DeadLetter]:
         """Yield all dead letters, or those that meet all conditions in `match`, page by page."""
-        yield from self._loop.iterate(self._inner.dead_letters(search=search, substring=substring, **match))
+        yield from self._loop.iterate(
+            self._inner.dead_letters(search=search, substring=substring, **match)
+        )
 
     def redrive(
         self,

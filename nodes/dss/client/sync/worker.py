@@ -14,9 +14,9 @@ from dss.client.queues.messages import Message
 from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import Cancellations, TaskStatus
-from dss.client.worker.lookups import Lookup, worker_lookup
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.worker.base import WorkerBase, log_to_terminal
+from dss.client.worker.lookups import Lookup, worker_lookup
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask

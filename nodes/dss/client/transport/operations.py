@@ -137,7 +137,11 @@ QUEUE: Final[Mapping[str, Operation]] = {
     # Messages in a lost response are redelivered after their visibility timeout.
     "receive": Operation("POST", _QUEUE + "/receive", idempotent=True),
     "ack": Operation(
-        "POST", _QUEUE + "/ack", idempotent=True, codec=http_codecs.SETTLEMENT, adjust_retried=_accept_stale_receipts
+        "POST",
+        _QUEUE + "/ack",
+        idempotent=True,
+        codec=http_codecs.SETTLEMENT,
+        adjust_retried=_accept_stale_receipts,
     ),
     "nack": Operation(
         "POST", _QUEUE + "/nack", idempotent=True, adjust_retried=_accept_stale_receipts
@@ -146,7 +150,11 @@ QUEUE: Final[Mapping[str, Operation]] = {
         "POST", _QUEUE + "/release", idempotent=True, adjust_retried=_accept_stale_receipts
     ),
     "reject": Operation(
-        "POST", _QUEUE + "/reject", idempotent=True, codec=http_codecs.SETTLEMENT, adjust_retried=_accept_stale_receipts
+        "POST",
+        _QUEUE + "/reject",
+        idempotent=True,
+        codec=http_codecs.SETTLEMENT,
+        adjust_retried=_accept_stale_receipts,
     ),
     "extend": Operation("POST", _QUEUE + "/extend", idempotent=True),
     # Not idempotent: on a retry, a missing message may have been withdrawn or delivered.

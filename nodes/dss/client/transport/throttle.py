@@ -24,7 +24,7 @@ from dss.client.transport.operations import URGENT_OPS
 from dss.client.transport.retries import RETRY_S
 
 EXEMPT_OPS: Final = URGENT_OPS | {CANCEL_OP, "receive", "wait", "task.result", "session.create"}
-"""The operations that bypass the window. The last four wait, or a client makes only a few at once."""
+"""The operations that bypass the window. The last four are long polls, or rare."""
 WINDOW_INITIAL: Final = 2.0
 WINDOW_MAX: Final = 256.0
 """It is too small to fill a lock session's sequence numbers, where calls would queue again."""

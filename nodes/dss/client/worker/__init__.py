@@ -17,9 +17,11 @@ Defining a worker and its tasks:
 
 Sending tasks:
 
-* `sending.py`: sends a call, and looks it up.
+* `sending.py`: the base class of `Task`, which sends a call.
+* `task_owner.py`: what these modules need from a worker and its tasks.
 * `prepared_calls.py`: encodes a call for a later send, and sends many calls in batches.
-* `waiting.py`: waits for a call's result, or learns that none will come.
+* `lookups.py`: follows, cancels and awaits a call by its id.
+* `cached_results.py`: reads the outcomes that workers of 0.4.0 store in the cache.
 * `thread_sends.py`: lets `def` tasks use the asyncio `Task.send` and `Task.result`.
 * `outbox/`: sends calls in database transactions, and relays them after the commit.
 * `schedules.py`: enqueues each run of a periodic task once, however many workers there are.
@@ -38,7 +40,7 @@ Running tasks:
 
 Reporting:
 
-* `results.py`: stores the outcomes of tasks in the cache.
+* `results.py`: the format of a task's result.
 * `progress.py`: publishes a running task's progress.
 * `activity.py`: describes the attempts in heartbeats, and interrupts a cancelled one.
 * `reports.py`: describes where an attempt has failed.

@@ -18,7 +18,7 @@ class _Outcome(msgspec.Struct, frozen=True):
 
 
 def may_be_cached(response: Mapping[str, Any]) -> bool:
-    """Return True if the cache may know more about a task's end than the node that has responded."""
+    """Return True if the cache may know more about a task's end than the node's response."""
     state = response["state"]
     if state == TaskState.SUCCEEDED:
         return response.get("result_missing") == "not_stored"

@@ -1,7 +1,7 @@
 """Follows, cancels and awaits one call of a worker's tasks by its id.
 
-The queue's partition says what became of a task. Only if it does not know the id, a lookup reads the
-outboxes, whose rows it has not received yet, or an outcome that 0.4.0 has cached.
+The queue's partition says what became of a task. Only if it does not know the id, a lookup reads
+the outboxes, whose rows it has not received yet, or an outcome that 0.4.0 has cached.
 """
 
 import asyncio
@@ -103,8 +103,10 @@ class Lookup:
     def watch(self, keepalive: Duration | None) -> AsyncIterator[TaskStatus]:
         async def committed_status() -> TaskStatus:
             polls = count()
-            while self._may_arrive(seen := await self._find(), WATCH_COMMIT_S):
+            seen = await self._find()
+            while self._may_arrive(seen, WATCH_COMMIT_S):
                 await asyncio.sleep(POLL_BACKOFF.delay_s(next(polls)))
+                seen = await self._find()
             return await self._status_of(seen)
 
         return task_lookups.watch(self._queues[0], committed_status, keepalive)
@@ -154,7 +156,9 @@ class Lookup:
         if state in UNDECIDED:
             cause = "it has not ended yet"
             if not is_relayed:
-                cause = "its transaction has not committed, or no worker has relayed it from the outbox"
+                cause = (
+                    "its transaction has not committed, or no worker has relayed it from the outbox"
+                )
             return TimeoutError(f"{task} has no result after {wait_s:g} s: {cause}")
         if state == TaskState.CANCELLED:
             return TaskFailed(f"{task} failed: {CANCELLED_REASON}")

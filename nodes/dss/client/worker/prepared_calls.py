@@ -10,18 +10,18 @@ import msgspec
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import BODY_BYTES_MAX
+from dss.base.task_ids import ID_HEADER
 from dss.client.checks import check_priority, seconds_of
 from dss.client.client import Client
 from dss.client.errors import Closed
 from dss.client.json_text import json_text
 from dss.client.keywords import TaskSendKeywords
+from dss.client.queues import task_lookups
 from dss.client.queues.batches import Result, in_order, slices
 from dss.client.queues.new_messages import NewMessage, in_batches, message_arguments
 from dss.client.queues.queue import Queue, requests_of
-from dss.client.queues.settings import create_queue
-from dss.base.task_ids import ID_HEADER
-from dss.client.queues import task_lookups
 from dss.client.queues.requests import QueueRequests
+from dss.client.queues.settings import create_queue
 from dss.client.queues.task_headers import task_headers
 from dss.client.worker.task_owner import OwnedTask
 
@@ -76,7 +76,9 @@ def prepare_call(task: OwnedTask, body: dict[str, Any]) -> PreparedCall:
     return call
 
 
-def task_message(body: bytes, task_id: str, kind: str, options: Mapping[str, Any]) -> dict[str, Any]:
+def task_message(
+    body: bytes, task_id: str, kind: str, options: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return a call as the arguments of a send request.
 
     Args:
@@ -106,7 +108,7 @@ def _wire_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def may_merge(options: Mapping[str, Any]) -> bool:
-    """Return False if a send with these options can be a duplicate only of its own first attempt."""
+    """Return False if a send with these options can duplicate only its own first attempt."""
     return options.get("dedup_id") is not None or options.get("unique_id") is not None
 
 
@@ -164,7 +166,9 @@ async def send_calls(calls: Sequence[PreparedCall], client: Client) -> list[str]
         for part in slices(indexes):
             batch = [calls[index] for index in part]
             messages = [
-                task_message(call.body, call.task._new_id(), call.task._kind, call.task._send_options)
+                task_message(
+                    call.body, call.task._new_id(), call.task._kind, call.task._send_options
+                )
                 for call in batch
             ]
             results = await send_batch(client.queue(queue), batch, messages)

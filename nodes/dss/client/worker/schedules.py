@@ -30,6 +30,7 @@ from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import KIB
 from dss.base.names import fitting_key
+from dss.base.task_ids import ID_HEADER
 from dss.base.tasks import supervised
 from dss.client.cache.values import Entry
 from dss.client.client import Client
@@ -38,7 +39,6 @@ from dss.client.json_text import json_text
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.new_messages import message_arguments
 from dss.client.queues.task_headers import task_headers
-from dss.base.task_ids import ID_HEADER
 from dss.client.worker.cron import Cron
 from dss.client.worker.sending import SendableTask
 

@@ -21,7 +21,13 @@ from dss.base.errors import Invalid
 from dss.base.redaction import conceal
 from dss.client.checks import Duration
 from dss.client.client import Client, Connection, connect
-from dss.client.keywords import CancelKeywords, ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
+from dss.client.keywords import (
+    CancelKeywords,
+    ConnectKeywords,
+    Scalar,
+    TaskKeywords,
+    TaskSendKeywords,
+)
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import Cancellations, TaskStatus
 from dss.client.user_code import run_user_code
@@ -33,13 +39,13 @@ from dss.client.worker.attempts import (
 from dss.client.worker.base import RunOnClient, WorkerBase, log_to_terminal
 from dss.client.worker.default_client import default_client
 from dss.client.worker.lifespan import Lifespan, LifespanClients
+from dss.client.worker.lookups import worker_lookup
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask, SendBody
 from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
 from dss.client.worker.thread_sends import BlockingInThreads, BlockingSendMany, WorkerLoop
-from dss.client.worker.lookups import worker_lookup
 
 
 class Task[**P, R](SendableTask[P, R]):

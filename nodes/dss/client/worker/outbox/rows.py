@@ -20,8 +20,15 @@ from dss.base.limits import (
 )
 from dss.base.names import has_dot_segment, size_if_too_long
 from dss.base.task_formats import DJANGO_HEADER, OUTBOX_HEADER
+from dss.base.task_ids import (
+    ID_HEADER,
+    KIND_HEADER,
+    OUTBOX_ORIGIN,
+    TaskKind,
+    fitting_name,
+    new_task_id,
+)
 from dss.client.worker.prepared_calls import task_message
-from dss.base.task_ids import ID_HEADER, KIND_HEADER, OUTBOX_ORIGIN, TaskKind, fitting_name, new_task_id
 
 PENDING: Final = "pending"
 SENT: Final = "sent"
@@ -64,7 +71,9 @@ class StoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
         """Give a message that 0.4.0 has written its row's id as its task id."""
         if ID_HEADER in self.headers or (name := self.task_name()) is None:
             return self
-        kind = TaskKind("django" if DJANGO_HEADER in self.headers else "worker", 0, fitting_name(name))
+        kind = TaskKind(
+            "django" if DJANGO_HEADER in self.headers else "worker", 0, fitting_name(name)
+        )
         headers = {**self.headers, ID_HEADER: row_id, KIND_HEADER: kind.header}
         return msgspec.structs.replace(self, headers=headers)
 
