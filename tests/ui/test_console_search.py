@@ -59,6 +59,59 @@ def test_search__finds_tasks_in_every_state_and_queue(console, client, new_queue
     expect(console.row(cancelled)).to_contain_text("Cancelled")
 
 
+def test_search__matches_words_errors_and_both_ids(console, client, new_queue):
+    queue = new_queue("words/jobs")
+    succeeded, _ = run_all(client, queue, ["order 1", "bad"])
+    task = Worker(client, queue=queue.name).task("invoice")(invoice)
+    sent = {order: task.send({"order": order}) for order in (42, 142)}
+    page = console.open("tasks?prefix=words/&search=42")
+    search, ids = page.get_by_label("Id, name, argument or error"), page.locator("button.expand")
+    expect(ids).to_have_text([sent[42]])
+    page.get_by_label("Match").select_option(label="Parts of words")
+    search.fill('": 14')
+    expect(ids).to_have_text([sent[142]])
+    page.get_by_label("Match").select_option(label="Whole words")
+    for text, found in (
+        ("order 42", sent[42]),
+        (succeeded, succeeded),  # Only its record remembers it.
+        (sent[142], sent[142]),
+        (queue.status(sent[42]).id, sent[42]),
+    ):
+        search.fill(text)
+        expect(ids).to_have_text([found])
+    search.fill("zerodivisionerror")
+    expect(page.locator("td.state .badge")).to_have_text(["Failed"])
+
+
+def test_cancel_all__takes_a_name_or_the_filter_and_makes_one_request(
+    console, client, new_queue, tmp_path
+):
+    queue, writes = new_queue("many"), []
+    worker = Worker(client, queue=queue.name)
+    for name, count in (("mail", 40), ("export", 3), ("ship", 2), ("other", 1)):
+        task = worker.task(name)(invoice)
+        for number in range(count):
+            task.send(f"{name}-{number}")
+    page = console.open("queues/many?tab=messages")
+    page.on("request", lambda request: request.method != "GET" and writes.append(request.url))
+    console.row("mail-0").get_by_role("checkbox").check()
+    console.check_widths(tmp_path / "selected")
+    console.confirm("Cancel all named mail")
+    expect(page.get_by_text("Cancelled 40 tasks")).to_be_visible()
+    console.confirm("Cancel all", text="ship")
+    expect(page.get_by_text("Cancelled 2 tasks")).to_be_visible()
+    page.get_by_label("Search tasks").fill("export 1")
+    console.button("Cancel matching").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("Cancel all tasks of many that match “export 1”?")
+    console.check_widths(tmp_path / "confirmation")
+    console.button("Cancel matching", dialog).click()
+    expect(page.get_by_text("Cancelled 1 task.")).to_be_visible()
+    left = sorted(message.body["args"][0] for message in queue.peek())
+    assert left == ["export-0", "export-2", "other-0"]
+    assert [url.rpartition("/")[2] for url in writes] == ["cancel-many"] * 3
+
+
 def test_search__says_what_it_has_not_covered_and_continues(console, new_queue):
     new_queue("part/long").send_many([call("mail", number) for number in range(130)])
     new_queue("part/down").send(call("mail", "last"))

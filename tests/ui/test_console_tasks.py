@@ -9,7 +9,8 @@ from celery import Celery
 from celery.exceptions import TaskRevokedError
 from console_page import HTML, MANAGER_TOKEN, TOKENS, expect, running
 
-from dss.base.task_formats import NOTICE_HEADER, worker_result_key
+from dss.base.task_formats import NOTICE_HEADER
+from dss.base.task_ids import is_own_id
 from dss.client.sync import Reject, TaskFailed, Worker
 from helpers.waiting import wait_until
 
@@ -46,10 +47,8 @@ def test_failed_tasks__show_why_and_where_and_a_retry_can_be_cancelled(console, 
         route.fulfill(status=504, json={})
 
     page.route("**/tasks/cancel", lose_response, times=1)
-    page.route("**/cache:value?*", lambda route: route.fulfill(status=503, json={}), times=1)
     console.confirm("Cancel task")
     expect(console.row("invoice")).to_contain_text("Cancelled")
-    assert client.cache.get(worker_result_key("billing", sent))["error"] == "it was cancelled"
     with pytest.raises(TaskFailed, match="it was cancelled"):
         retried.result(sent)
 
@@ -87,25 +86,15 @@ def test_cancelled_celery_retry__is_revoked(console, client, cluster, monkeypatc
     client.queue("undo/celery").delete()
 
 
-@pytest.mark.parametrize("arrives", ["before", "between the read and the write"])
 def test_result_of_a_cancelled_task__never_replaces_a_success(
-    console, client, cluster, monkeypatch, arrives
+    console, client, cluster, monkeypatch
 ):
     monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
     monkeypatch.setenv("DSS_TOKEN", TOKENS["client"])
     with Celery(broker="dss:///race", backend="dss://", set_as_current=False) as app:
         app.conf.broker_transport = "dss.celery:Transport"
         sent = app.send_task("shop.remind", countdown=3_600)
-        app.backend.mark_as_retry(sent.id, OSError())
-
-        def succeed_before_the_swap(route):
-            if "if-match" in route.request.headers:
-                app.backend.mark_as_done(sent.id, 7)
-            route.continue_()
-
-        if arrives == "before":
-            app.backend.mark_as_done(sent.id, 7)
-        console.page.route("**/cache:value?*", succeed_before_the_swap)
+        app.backend.mark_as_done(sent.id, 7)
         console.open("queues/race%2Fcelery?tab=messages")
         console.confirm("Cancel task")
         assert b"SUCCESS" in client.cache.get(f"race/task/{sent.id}")
@@ -143,16 +132,16 @@ def test_task_that_ends_during_the_confirmation__is_not_reported_as_cancelled(co
     expect(console.button("Close")).to_be_focused()
 
 
-def test_token_that_may_not_store_results__is_warned_before_and_after(console, new_queue):
-    queue = new_queue("team/jobs")
-    sent = queue.send({"task": "mail", "args": [1]})
-    page = console.open("queues/team%2Fjobs?tab=messages", None)
+def test_token_that_may_not_store_results__is_told_that_callers_are_not_notified(
+    console, new_queue
+):
+    queue = new_queue("team/celery")
+    sent = queue.send(b'["application/json", "utf-8", {"task": "mail", "id": "a1"}]\n[[], {}, {}]')
+    page, writes = console.open("queues/team%2Fcelery?tab=messages", None), []
+    page.on("request", lambda request: request.method != "GET" and writes.append(request.url))
     console.sign_in(MANAGER_TOKEN)
-    console.button("Cancel task").click()
-    dialog = page.get_by_role("dialog")
-    expect(dialog).to_contain_text("This token cannot write dss/results/team/jobs/")
-    console.button("Cancel task", dialog).click()
-    expect(dialog).to_contain_text("Cancelled, but its callers are not notified")
+    expect(console.submit("Cancel task")).to_contain_text("but its callers are not notified")
+    assert [url.rpartition("/")[2] for url in writes] == ["cancel"]
     assert queue.status(sent).state == "cancelled"
 
 
@@ -225,8 +214,11 @@ def test_schedule__shows_its_last_outcome_and_runs_now(console, client, tmp_path
         expect(console.row("broken")).to_contain_text("Failed KeyError: 'vat'", use_inner_text=True)
         before = client.cache.entry("dss/schedules/cron/export")
         console.confirm("Run now", console.row("export"))
+        extra_run = page.get_by_text("Sent export as task").inner_text().rstrip(".").split()[-1]
         wait_until("the task has run", lambda: calls)
         expect(console.row("export")).to_contain_text("Succeeded your run")
+    assert is_own_id(extra_run)
+    assert export.status(extra_run).state == "succeeded"
     assert repr(calls) == repr([(2**60 + 1, 1.0, HTML)])
     assert client.cache.entry("dss/schedules/cron/export").version == before.version
     console.check_widths(tmp_path / "schedules")

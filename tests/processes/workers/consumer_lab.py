@@ -10,11 +10,21 @@ from contextlib import suppress
 from pathlib import Path
 from uuid import uuid4
 
+from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.client import sync
 from helpers.processes.dss_up import environment
 from helpers.waiting import wait_until
 
 TIMEOUT_S = 90
+
+
+def partition_leader(nodes, message_id):
+    group_id = FIRST_PARTITION_GROUP + int(message_id.partition("-")[0])
+    for name in nodes.names("queue"):
+        for group in nodes.raft_groups(name):
+            if (group["group_id"], group["role"]) == (group_id, "leader"):
+                return name
+    return None
 
 
 class Site:

@@ -2,6 +2,7 @@
 
 `main("work")` runs a worker with two slots. `main("client")` executes one JSON command per line of
 stdin. It waits for each task's result in a thread, and records in the journal what it has learned.
+If the file `outbox.db` exists, `Worker` and Django send their tasks through an outbox in it.
 """
 
 import json
@@ -20,6 +21,7 @@ from dss.client.queues import leases
 KIND, QUEUE, ATTEMPTS = os.environ["KIND"], os.environ["QUEUE"], int(os.environ["ATTEMPTS"])
 SLOTS = 2
 WAIT_S = 600
+OUTBOX = Path("outbox.db")
 leases.LEASE_S = float(os.environ["LEASE"])
 
 
@@ -49,9 +51,22 @@ class OwnWorker:
         options = {"processes": SLOTS} if has_processes else {"concurrency": SLOTS}
         self.worker = sync.Worker(sync.connect(), queue=QUEUE, **options)
         self.task = self.worker.task("job", retries=ATTEMPTS - 1, pause=0.2, result_ttl=600)(job)
+        if OUTBOX.exists():
+            from sqlalchemy import MetaData, create_engine
 
-    def send(self, name, delay_s, ttl_s):
-        sent = self.task.with_options(delay=delay_s, ttl=ttl_s).send(name)
+            from dss.sqlalchemy import Outbox, outbox_table
+
+            self.engine, metadata = create_engine(f"sqlite:///{OUTBOX}"), MetaData()
+            self.outbox = Outbox(self.worker, self.engine, outbox_table(metadata))
+            metadata.create_all(self.engine)
+
+    def send(self, name, delay_s, ttl_s, **more):
+        task = self.task.with_options(delay=delay_s, ttl=ttl_s, **more)
+        if not OUTBOX.exists():
+            sent = task.send(name)
+            return sent, sent
+        with self.engine.begin() as transaction:
+            sent = self.outbox.send(transaction, task, name)
         return sent, sent
 
     def wait(self, sent):
@@ -66,18 +81,27 @@ class DjangoTasks:
     def __init__(self):
         import django
         from django.conf import settings
+        from django.core.management import call_command
 
         options = {"concurrency": SLOTS, "retries": ATTEMPTS - 1, "pause": 0.2}
         backend = {"BACKEND": "dss.django_tasks.DssBackend", "QUEUES": [QUEUE], "OPTIONS": options}
-        settings.configure(USE_TZ=True, TASKS={"default": backend})
+        database = {}
+        if OUTBOX.exists():
+            options["outbox"] = "default"
+            sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": OUTBOX}
+            sqlite["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}
+            database = {"DATABASES": {"default": sqlite}, "INSTALLED_APPS": ["dss.django.outbox"]}
+        settings.configure(USE_TZ=True, TASKS={"default": backend}, **database)
         django.setup()
+        if database:
+            call_command("migrate", verbosity=0)
         from django import tasks
 
         self.task = globals()["job"] = tasks.task(queue_name=QUEUE)(job)
 
-    def send(self, name, delay_s, ttl_s):
+    def send(self, name, delay_s, ttl_s, **more):
         run_after = datetime.now(UTC) + timedelta(seconds=delay_s) if delay_s else None
-        sent = self.task.using(run_after=run_after).enqueue(name)
+        sent = self.task.using(run_after=run_after, **more).enqueue(name)
         return sent.id, sent.id
 
     def wait(self, sent):
@@ -108,10 +132,10 @@ class Dramatiq:
         retries = {"max_retries": ATTEMPTS - 1, "min_backoff": 200, "max_backoff": 400}
         self.actor = dramatiq.actor(job, queue_name=QUEUE, store_results=True, **retries)
 
-    def send(self, name, delay_s, ttl_s):
+    def send(self, name, delay_s, ttl_s, **more):
         options = {"max_age": round(1_000 * ttl_s)} if ttl_s else {}
         delay_ms = round(1_000 * delay_s) if delay_s else None
-        sent = self.actor.send_with_options(args=(name,), delay=delay_ms, **options)
+        sent = self.actor.send_with_options(args=(name,), delay=delay_ms, **options, **more)
         return sent.message_id, sent
 
     def wait(self, sent):
@@ -138,8 +162,8 @@ class Celery:
             job, autoretry_for=(ValueError,), default_retry_delay=0.2, max_retries=ATTEMPTS - 1
         )
 
-    def send(self, name, delay_s, ttl_s):
-        sent = self.task.apply_async([name], countdown=delay_s, expires=ttl_s)
+    def send(self, name, delay_s, ttl_s, **more):
+        sent = self.task.apply_async([name], countdown=delay_s, expires=ttl_s, **more)
         return sent.id, sent.id
 
     def wait(self, sent):
@@ -169,7 +193,8 @@ def main(role):
 
     for command, name, options in map(json.loads, sys.stdin):
         task_id = None
-        if command == "send":
+        if command in ("send", "send-only"):
             task_id, handles[name] = site.send(name, **options)
-        threading.Thread(target=wait, args=(name,), daemon=True).start()
+        if command in ("send", "wait"):
+            threading.Thread(target=wait, args=(name,), daemon=True).start()
         print(json.dumps(task_id), flush=True)

@@ -15,9 +15,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 import pytest
-from consumer_lab import TIMEOUT_S, Site
+from consumer_lab import TIMEOUT_S, Site, partition_leader
 
-from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.client import DssError
 from helpers.marks import linux_only
 from helpers.processes.nodes import NodeProcesses
@@ -49,7 +48,6 @@ class Sent:
     was_cancelled: bool = False
     was_purged: bool = False
     saw_worker_die: bool = False
-    saw_node_die: bool = False
     starts_at_cancellation: int | None = None
     """How often the task had started when a cancellation reported success."""
 
@@ -133,21 +131,10 @@ class LifeCycles:
         probe = self.queue.send("probe", delay=NEVER_S)
         self.queue.withdraw(probe)
         leader = self.nodes.until(lambda: partition_leader(self.nodes, probe), "a leader")
-        for task in self.unfinished():
-            task.saw_node_die = True
         self.nodes.kill(leader)
         self.nodes.start_node(leader)
         # The producers of Dramatiq and Celery raise an error after a few seconds without a leader.
         self.nodes.until(lambda: partition_leader(self.nodes, probe), "a new leader")
-
-
-def partition_leader(nodes, message_id):
-    group_id = FIRST_PARTITION_GROUP + int(message_id.partition("-")[0])
-    for name in nodes.names("queue"):
-        for group in nodes.raft_groups(name):
-            if (group["group_id"], group["role"]) == (group_id, "leader"):
-                return name
-    return None
 
 
 def possible_ends(cycles, task):
@@ -163,7 +150,6 @@ def possible_ends(cycles, task):
         "cancelled": task.was_cancelled,
         "deleted": task.was_purged,
         "expired": task.has_deadline and kind != "django",
-        "acknowledged": kind.endswith("-early") and (has_lost_attempt or journal["start"] > 0),
     }
     return {state for state, has_cause in causes.items() if has_cause}
 
@@ -176,29 +162,23 @@ def check(cycles, task):
     is_resent = kind.startswith(("celery", "dramatiq")) and journal["raise"]
     if is_resent and task.saw_worker_die:
         return
-    # The history of an early ack has no outcome, and a restarted node has forgotten the heartbeats.
-    same = {end.state, "acknowledged"} if kind.endswith("-early") else {end.state}
     status = cycles.queue.status(task.id)
-    assert status.state in same, f"{trace}: now {status}"
-    assert same & {entry.state for entry in cycles.queue.history(id=task.id)}, trace
+    assert status.state == end.state, f"{trace}: now {status}"
+    assert end.state in {entry.state for entry in cycles.queue.history(id=task.id)}, trace
     if task.starts_at_cancellation is not None:
-        # The node that had the worker's report can die before the watcher's next lookup.
-        may_be_forgotten = kind.endswith("-early") and journal["start"] and task.saw_node_die
-        assert end.state == "cancelled" or (may_be_forgotten and end.state == "acknowledged"), trace
+        assert end.state == "cancelled", trace
         # A worker that was killed after it had got the task cannot have started it since.
         assert journal["start"] == task.starts_at_cancellation, trace
     if end.state == "failed" and not (task.saw_worker_die or task.has_deadline):
         assert (end.error_type, end.error) == ("ValueError", task.name), trace
     assert {status.progress for status in task.seen} <= {None, task.name}, trace
-    if end.state == "acknowledged" and task.saw_worker_die:
-        return  # Celery loses a task whose worker dies after an early ack.
 
     def learned():
         return cycles.journal(task).keys() & {"value", "no-value"}
 
     [outcome] = wait_until(f"the caller learns the end of {trace}", learned, TIMEOUT_S)
     # An attempt can store its value, and then lose its worker before the ack.
-    if end.state != "acknowledged" and not (journal["return"] and task.saw_worker_die):
+    if not (journal["return"] and task.saw_worker_die):
         assert (outcome == "value") == (end.state == "succeeded"), trace
 
 

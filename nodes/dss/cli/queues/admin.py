@@ -20,6 +20,7 @@ from dss.cli.queues import keys
 from dss.cli.queues.nodes import QueueClient, dead_match, summary_of
 from dss.cli.queues.rates import format_setting, with_timed_pause
 from dss.cli.queues.states import count_label
+from dss.cli.queues.task_status import message_ids
 
 _LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
 _PURGED_STATES: Final = ("ready", "delayed", "behind")
@@ -95,7 +96,7 @@ def _selection(args: argparse.Namespace) -> dict[str, Any]:
     match = dead_match(args)
     if args.id and match:
         raise CliError(f"give either ids or --{next(iter(match))}, not both", EXIT_USAGE)
-    return {"ids": args.id} if args.id else {"match": match} if match else {}
+    return {"ids": message_ids(args)} if args.id else {"match": match} if match else {}
 
 
 def tail(args: argparse.Namespace) -> int:

@@ -19,6 +19,7 @@ from dss.cli.queues.keys import with_burst
 from dss.cli.queues.nodes import QueueClient, announce_created, body_of, sent_line
 from dss.cli.queues.rates import format_setting
 from dss.cli.queues.states import count_label
+from dss.cli.queues.task_status import message_ids
 lazy from dss.cli.queues.stdin import send_lines
 
 _LIMITS: Final = ("max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate")
@@ -173,7 +174,7 @@ def release(args: argparse.Namespace) -> int:
 
 
 def withdraw(args: argparse.Namespace) -> int:
-    body = {"ids": args.id}
+    body = {"ids": message_ids(args)}
     return _settle(QueueClient(args), args.queue, "withdraw", body, Output(args.json), "withdrawn")
 
 

@@ -326,10 +326,11 @@ def _add_admin_arguments(parsers: Parsers) -> None:
     tail.add_argument("--every", type=interval, default=1.0, metavar="SECONDS",
                       help="polling interval (default: 1)")  # fmt: skip
     parsers["withdraw"].add_argument("id", nargs="+", metavar="ID",
-                                     help="message ids, from dss queue send or peek")  # fmt: skip
+                                     help="the ids of messages or of their tasks")  # fmt: skip
     parsers["drop"].add_argument("id", nargs="*", metavar="ID",
-                                 help="dead letter ids, from dss queue peek --dead")  # fmt: skip
-    redrive.add_argument("id", nargs="*", metavar="ID", help="dead letter ids (default: all)")
+                                 help="the ids of dead letters or of their tasks")  # fmt: skip
+    redrive.add_argument("id", nargs="*", metavar="ID",
+                         help="dead letter or task ids (default: all)")  # fmt: skip
     redrive.add_argument(
         "--to", metavar="OTHER", help="destination queue (default: the queue that they came from)"
     )

@@ -1,6 +1,7 @@
 """Reads the status of a task, and formats it for people."""
 
 import argparse
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ from dss.cli.queues.times import local_time
 
 LOOKUP_WAIT_MS: Final = TASK_SEARCH_MS + 5_000
 """How long a node may search for a task whose sender has not had its id indexed."""
+_MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
 
 Status = dict[str, Any]
 
@@ -22,6 +24,18 @@ Status = dict[str, Any]
 def read_status(client: QueueClient, args: argparse.Namespace) -> Status:
     path = "/tasks/status" + query(id=args.id, by=args.by)
     return dict(client.request("GET", args.queue, path, wait_ms=LOOKUP_WAIT_MS).json(exact=True))
+
+
+def message_ids(args: argparse.Namespace) -> list[str]:
+    """Return the command's ids, with each known task's id replaced by that of its message."""
+    client = QueueClient(args)
+
+    def message_id(task_id: str) -> str:
+        path = "/tasks/status" + query(id=task_id, by="task", heartbeats="false")
+        status = client.request("GET", args.queue, path, wait_ms=LOOKUP_WAIT_MS).json()
+        return str(status.get("id", task_id))
+
+    return [text if _MESSAGE_ID.fullmatch(text) else message_id(text) for text in args.id]
 
 
 def id_of(status: Status) -> str | None:

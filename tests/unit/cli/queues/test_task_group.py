@@ -347,6 +347,19 @@ def test_run_now__takes_either_id_of_a_delayed_task(with_jobs):
     with_jobs(scenario)
 
 
+def test_commands_for_messages__take_task_ids_too(with_jobs):
+    async def scenario(jobs):
+        dropped, redriven, withdrawn = [await jobs.send() for _ in range(3)]
+        for _ in range(2):
+            await jobs.finish("reject")
+        for name, task_id in (("drop", dropped), ("redrive", redriven), ("withdraw", withdrawn)):
+            assert (await jobs.dss("queue", name, task_id))[::2] == (0, "")
+        assert [await jobs.state(each) for each in (redriven, withdrawn)] == ["waiting", "deleted"]
+        assert (await jobs.json("queue", "stats"))["dead"] == 0
+
+    with_jobs(scenario, "--partitions", "1")
+
+
 def test_search__matches_words_unless_substring_is_given(with_jobs):
     async def scenario(jobs):
         async def found(*words):

@@ -95,17 +95,34 @@ function forget(schedule) {
   );
 }
 
+/** Returns an id like `new_task_id` of base/task_ids.py. */
+function newTaskId() {
+  const random = [...crypto.getRandomValues(new Uint8Array(19))].map((n) => (n % 16).toString(16));
+  return `${Date.now().toString(16).padStart(12, "0")}0${random.join("")}`;
+}
+
+/** Gives the task in a send request its own id, unless its worker is of 0.4.0. */
+function withTaskId(request) {
+  const { headers } = JSON.parse(request);
+  if (!headers?.["dss-task"]) return {};
+  const taskId = newTaskId();
+  // The later of two fields counts. Encoding the whole request again would turn 1.0 into 1.
+  const field = `,"headers":${JSON.stringify({ ...headers, "dss-task-id": taskId })}}`;
+  return { taskId, body: request.trimEnd().slice(0, -1) + field };
+}
+
 function runNow({ key, queue, name, request }, onSent) {
   if (!request) {
     const why = "Its arguments are too large, or its worker has not stored them yet";
     return html`<button type="button" disabled title=${why}>Run now</button>`;
   }
   async function run() {
-    const { id, duplicate } = await queues.post(path`queues/${queue}/messages`, request);
+    const { taskId, body = request } = withTaskId(request);
+    const { id, duplicate } = await queues.post(path`queues/${queue}/messages`, body);
     onSent(key, id);
     return duplicate
       ? `Sent nothing, because message ${id} with the same unique_id is waiting`
-      : `Sent ${name} as message ${id}`;
+      : `Sent ${name} as task ${taskId ?? id}`;
   }
   const confirm = {
     title: `Run ${shorten(name, 80)} now?`,
