@@ -221,10 +221,10 @@ class Inbox:
         return item
 
     def start_soon(self, delivery: Delivery, then: Callable[[bool], None]) -> None:
-        """Run `start` in the background. `continue_starts` passes its result to `then`."""
+        """Record a prefork task's start in the background. `continue_starts` then calls `then`."""
 
         async def start() -> None:
-            may_run = await self.start(delivery)
+            may_run = await self._start(delivery)
             self.started.append((delivery, partial(then, may_run)))
             self._on_ready()
             if self._worker is None or self._worker.is_stopping():
@@ -281,16 +281,20 @@ class Inbox:
     # --- starting ---------------------------------------------------------------------------
 
     async def start(self, delivery: Delivery, *, final_delivery: bool = True) -> bool:
+        """Record the start of a task that runs in this process. Return False if it must not run."""
+        if self._outcomes:
+            # The earlier acks go first. If this task crashed the process, their finished tasks
+            # would otherwise count as lost.
+            self._send_outcomes()
+            if not self._is_stocked(delivery.consumer):
+                self._notify()
+        return await self._start(delivery, final_delivery)
+
+    async def _start(self, delivery: Delivery, final_delivery: bool = True) -> bool:
         """Do as `Subscription.start`, but return False instead of waiting for an outage to end."""
         subscription, message = delivery.subscription, delivery.message
         if not subscription.leases.is_certainly_leased(message, clock_s()):
             return False
-        if self._outcomes:
-            # The earlier acks share this log write. They also survive if this task crashes the
-            # process, which would otherwise make dead letters of finished tasks.
-            self._send_outcomes()
-            if not self._is_stocked(delivery.consumer):
-                self._notify()
         at_most_once = delivery.is_at_most_once
         if at_most_once:
             self.at_most_once.add(delivery)
