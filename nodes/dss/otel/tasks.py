@@ -1,6 +1,6 @@
 """Spans for sending a worker's tasks, and for each attempt to run one."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -9,13 +9,16 @@ from opentelemetry.trace import INVALID_SPAN, Span
 from dss.base.task_formats import OUTBOX_HEADER
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
+from dss.client.queues.task_headers import task_headers
 from dss.client.worker import prepared_calls, sending
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox import rows
 from dss.client.worker.outbox.relay import Relay
 from dss.client.worker.prepared_calls import PreparedCall
-from dss.client.worker.runner import AnyTask, QueueRunner
+from dss.client.worker.runner import QueueRunner
+from dss.client.worker.settler import Settler
 from dss.client.worker.shared_leases import LeaseKeeper
+from dss.client.worker.verdicts import Failed, Requeued, Retried, Snoozed, Verdict
 from dss.otel import spans
 from dss.otel.messaging import (
     MESSAGE_ID,
@@ -32,12 +35,13 @@ FLUSH_MS: Final = 2_000
 """How long a worker's child process tries to export its last spans. It is below the time after
 which the parent kills the child (KILL_S in worker/processes.py).
 """
-_OUTCOMES: Final = {
-    "ack": "completed",
-    "nack": "retry",
-    "reject": "dead_letter",
-    "release": "requeued",
+_OUTCOMES: Final[dict[type, str]] = {
+    Retried: "retry",
+    Failed: "dead_letter",
+    Requeued: "requeued",
+    Snoozed: "requeued",
 }
+"""The outcome of each verdict that does not complete its message."""
 
 _attempt_span: Final[ContextVar[Span]] = ContextVar("dss-task-span", default=INVALID_SPAN)
 """The span of the message that the current asyncio task processes."""
@@ -50,10 +54,8 @@ def patches() -> Iterator[Patch]:
     yield rows, "encode_message", _encode_row
     yield Relay, "run", untraced
     yield QueueRunner, "_process_message", _process_message
-    yield QueueRunner, "_fail", _fail
-    yield QueueRunner, "_fail_after_threads", _fail_after_threads
-    yield QueueRunner, "_dead_letter", _dead_letter
-    yield QueueRunner, "_settle", _settle
+    yield QueueRunner, "_settle_after_threads", _settle_after_threads
+    yield Settler, "settle", _settle
     yield QueueRunner, "_prepare", untraced
     yield LeaseKeeper, "_keep", untraced
     yield LeaseKeeper, "settle_killed", untraced
@@ -64,14 +66,16 @@ def patches() -> Iterator[Patch]:
 
 
 def _send_task(send: Function) -> Function:
-    async def call(queue: str, body: dict[str, Any], options: Mapping[str, Any], *more: Any) -> Any:
+    async def call(client: Any, queue: str, name: str, message: dict[str, Any], *more: Any) -> Any:
         if not is_enabled():
-            return await send(queue, body, options, *more)
-        span, scope = start_send(options.get("queue", queue), {TASK_NAME: body["task"]})
+            return await send(client, queue, name, message, *more)
+        span, scope = start_send(queue, {TASK_NAME: name})
         with scope:
-            message_id = await send(queue, body, options, *more)
-            span.set_attribute(MESSAGE_ID, message_id)
-            return message_id
+            if headers := trace_headers():
+                message = with_headers(message, headers)
+            response = await send(client, queue, name, message, *more)
+            span.set_attribute(MESSAGE_ID, response["id"])
+            return response
 
     return call
 
@@ -103,7 +107,9 @@ def _encode_row(encode: Function) -> Function:
             return encode(row_id, task_call)
         span, scope = start_send(task_call.queue, {TASK_NAME: task_call.name, MESSAGE_ID: row_id})
         with scope:
-            message = {"body_json": task_call.body, "headers": own | {OUTBOX_HEADER: row_id}}
+            # The row's own headers count towards its limit.
+            stored = task_headers(row_id, task_call.kind, own) | {OUTBOX_HEADER: row_id}
+            message = {"body_json": task_call.body, "headers": stored}
             headers = with_headers(message, headers_of(span))["headers"]
             return encode(
                 row_id, task_call._replace(options={**task_call.options, "headers": headers})
@@ -135,44 +141,28 @@ def _open_span() -> Span:
     return span if span.is_recording() else INVALID_SPAN
 
 
-def _fail(fail: Function) -> Function:
-    async def call(
-        self: QueueRunner, message: Message, task: AnyTask, error: BaseException
-    ) -> None:
-        spans.record_exception(_open_span(), error)
-        await fail(self, message, task, error)
-
-    return call
-
-
-def _fail_after_threads(fail: Function) -> Function:
+def _settle_after_threads(settle: Function) -> Function:
     def call(*args: Any) -> None:
         span = _open_span()
         span.set_attribute(OUTCOME, "interrupted")
         spans.set_error(span, "CancelledError")
-        fail(*args)
-
-    return call
-
-
-def _dead_letter(reject: Function) -> Function:
-    async def call(
-        self: QueueRunner, message: Message, reason: str, error: BaseException | None = None
-    ) -> None:
-        if error is None:  # the task did not run; the reason may quote its arguments
-            spans.set_error(_open_span(), "not_runnable")
-        await reject(self, message, reason, error)
+        settle(*args)
 
     return call
 
 
 def _settle(settle: Function) -> Function:
-    async def call(self: QueueRunner, outcome: str, message: Message, **more: Any) -> None:
+    async def call(self: Settler, message: Message, verdict: Verdict, *args: Any) -> None:
         span = _open_span()
-        span.set_attribute(OUTCOME, _OUTCOMES[outcome])
-        if "delay" in more:
-            span.set_attribute("dss.task.retry_delay_s", more["delay"])
-        await settle(self, outcome, message, **more)
+        span.set_attribute(OUTCOME, _OUTCOMES.get(type(verdict), "completed"))
+        if isinstance(verdict, Retried):
+            span.set_attribute("dss.task.retry_delay_s", verdict.delay_s)
+        if isinstance(verdict, Retried | Failed):
+            if verdict.error is None:  # the task did not run; the reason may quote its arguments
+                spans.set_error(span, "not_runnable")
+            else:
+                spans.record_exception(span, verdict.error)
+        await settle(self, message, verdict, *args)
 
     return call
 
