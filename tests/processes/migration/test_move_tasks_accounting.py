@@ -11,6 +11,7 @@ from datetime import datetime
 import pytest
 from cutover_site import kill, open_site
 
+from dss.base.task_ids import ID_HEADER
 from dss.celery.transfer import outcomes
 from helpers.waiting import wait_until
 
@@ -46,7 +47,9 @@ def brokers(site, direction):
 def waiting(site, broker):
     """Return the arguments of the tasks in the default queue, oldest first."""
     if broker == site.dss:
-        headers = [json.loads(one.data.partition(b"\n")[0])[2] for one in site.queue().peek(100)]
+        messages = site.queue().peek(100)
+        headers = [json.loads(one.data.partition(b"\n")[0])[2] for one in messages]
+        assert [one.headers[ID_HEADER] for one in messages] == [one["id"] for one in headers]
     else:
         headers = [json.loads(one)["headers"] for one in site.server.lrange("celery", 0, -1)[::-1]]
     return [one["argsrepr"].strip("[(',)]") for one in headers]

@@ -233,8 +233,7 @@ def situations():
         limits = sorted(LIMITS, key=lambda limit: "rate" not in limit)
         for limit in limits if kind in MAIN_KINDS else draw.sample(LIMITS, len(BYSTANDERS)):
             state, odd = next(states), draw.sample(list(STARTS), len(STARTS) - 1)
-            if (kind, state) != ("celery-prefork-early", "killed"):  # That loses the task.
-                yield kind, limit, state, "+".join(odd)
+            yield kind, limit, state, "+".join(odd)
 
 
 @pytest.mark.parametrize(("kind", "limit", "state", "odd"), list(situations()))
@@ -242,7 +241,8 @@ def test_limits_allow_a_task_and_a_worker_is_free__it_starts(site, limit, state,
     """The limits allow exactly the expected starts. A wasted token or slot is gone for an hour."""
     is_elsewhere = state == "busy" and site.kind != "consume"
     expected = Counter({name: STARTS[name] for name in odd.split("+")})
-    expected += Counter(a=1, b=1, c=1, gated=1 + (state == "killed"))
+    runs_again = state == "killed" and not site.kind.endswith("-early")
+    expected += Counter(a=1, b=1, c=1, gated=1 + runs_again)
     rate = Rate(1, per=3_600, burst=expected.total() - is_elsewhere)
     slots = 1 if is_elsewhere or state == "killed" else 2
     values = {"fair": True, "rate": rate, "max_in_flight": slots}
