@@ -29,6 +29,8 @@ class ScriptedQueue:
         self.name, self.ready, self.delay_s = name, [], 0
         self.installation, self._requests = Installation(), self
         self.channel, self.stream, self.heartbeats = Mock(), Mock(), []
+        # As with real methods, two lookups of one name must give equal objects.
+        self.ack, self.nack, self.reject = self.ack, self.nack, self.reject
         self.errors, self.requests, self.options = {}, defaultdict(list), {}
 
     async def receive(self, args, wait, visibility):

@@ -20,6 +20,7 @@ from dramatiq_scenarios import RunningWorker, assert_stats, dead_letters, with_b
 import dss.dramatiq
 from dss.client import sync
 from dss.client.queues import leases
+from dss.client.queues.heartbeat import Heartbeats
 from dss.dramatiq import DssBroker
 from dss.server.api.http_server.app import KEEP_ALIVE_S
 from dss.server.api.http_server.connections import Site
@@ -59,14 +60,50 @@ def test_actor_that_fails__retried_with_backoff_and_then_dead_lettered(
             raise ValueError("disk is full")
 
         with RunningWorker(broker):
-            fail.send()
+            sent = fail.send()
         assert len(at) == 3
         assert min(at[1] - at[0], at[2] - at[1]) >= 0.1
         [letter] = dead_letters(broker)
-        assert (letter.reason, letter.headers) == ("ValueError: disk is full", {"actor": "fail"})
+        assert letter.reason == "ValueError: disk is full"
+        assert letter.headers == {
+            "actor": "fail",
+            "dss-task-id": sent.message_id,
+            "dss-task": "dramatiq 0 fail",
+            "dss-retry": "1",
+        }
 
     with caplog.at_level(logging.CRITICAL):
         with_broker(scenario)
+
+
+def test_prefetched_message_is_cancelled__its_actor_does_not_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Without heartbeats, only the check at the start can tell the worker.
+    monkeypatch.setattr(Heartbeats, "start", lambda *_: None)
+
+    def scenario(broker: DssBroker) -> None:
+        started: list[str] = []
+        may_end = threading.Event()
+
+        @dramatiq.actor(broker=broker)
+        def work(name: str) -> None:
+            started.append(name)
+            may_end.wait(30)
+
+        queue = broker.client.queue("default")
+        work.send("first")
+        with RunningWorker(broker, threads=1):
+            wait_until(lambda: started)
+            task_id = work.send("second").message_id
+            wait_until(lambda: queue.stats()["leased"] == 2)
+            assert "dss-retry" not in queue.peek()[-1].headers
+            assert queue.cancel(task_id, wait=2 * leases.FRESH_S).cancelling
+            may_end.set()
+        status = queue.status(task_id)
+        assert (started, status.state, status.attempts) == (["first"], "cancelled", 0)
+
+    with_broker(scenario)
 
 
 def test_unknown_actor__dead_lettered_with_the_reason(caplog: pytest.LogCaptureFixture) -> None:

@@ -80,7 +80,11 @@ async def retry_during_outage[T](queue: str, call: Callable[[], Awaitable[T]]) -
 
 def is_full(error: BaseException | None) -> bool:
     """Return True if a send was refused for lack of capacity."""
-    return isinstance(error, DssError) and error.code in ("queue_full", "dedup_full")
+    return isinstance(error, DssError) and error.code in (
+        "queue_full",
+        "dedup_full",
+        "results_full",
+    )
 
 
 async def _wait_out(queue: str, outage: DssError) -> None:

@@ -7,16 +7,14 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dss.base.backoff import Backoff
 from dss.base.errors import Invalid
 from dss.client.client import Client, Connection
 from dss.client.clock import clock_s
 from dss.client.context_managers import AsyncOnly
-
-if TYPE_CHECKING:
-    from dss.client.worker.worker import Worker
+from dss.client.worker.base import WorkerBase
 
 RESTART_BACKOFF: Final = Backoff(1.0, 30.0, jitter=True)
 """The delay before a failed worker starts again. No supervisor would restart the web process,
@@ -26,10 +24,22 @@ because it still serves requests.
 _log = logging.getLogger("dss.worker")
 
 
+class LifespanWorker(WorkerBase[Client]):
+    """What a lifespan needs of the asyncio `Worker`, beyond its base class."""
+
+    _lifespan_clients: LifespanClients
+
+    def _in_process(self) -> AbstractAsyncContextManager[None]:
+        """Return the context in which this process runs tasks."""
+        raise NotImplementedError
+
+
 class Lifespan(AsyncOnly):
     """The result of `Worker.lifespan`. It can be entered many times, on any event loop."""
 
-    def __init__(self, worker: Worker, connect: Callable[[], Connection], *, run: bool) -> None:
+    def __init__(
+        self, worker: LifespanWorker, connect: Callable[[], Connection], *, run: bool
+    ) -> None:
         self._worker = worker
         self._connect = connect
         self._runs_worker = run
@@ -79,7 +89,7 @@ class LifespanClients:
         self._mutex = threading.Lock()
 
     @contextmanager
-    def added(self, worker: Worker, client: Client) -> Iterator[None]:
+    def added(self, worker: LifespanWorker, client: Client) -> Iterator[None]:
         with self._mutex:
             if not self.clients:
                 self._previous = worker.client
@@ -100,7 +110,7 @@ class LifespanClients:
 
 
 @asynccontextmanager
-async def _running(worker: Worker, client: Client) -> AsyncIterator[None]:
+async def _running(worker: LifespanWorker, client: Client) -> AsyncIterator[None]:
     """Run the worker in the background during the block, without waiting for the cluster."""
     if worker._options.processes is not None:
         raise Invalid(
@@ -127,7 +137,7 @@ async def _running(worker: Worker, client: Client) -> AsyncIterator[None]:
 
 
 async def _supervise(
-    worker: Worker, client: Client, run: asyncio.Task[None], ending: asyncio.Event
+    worker: LifespanWorker, client: Client, run: asyncio.Task[None], ending: asyncio.Event
 ) -> None:
     """Await the worker's run, and start another one after each failure."""
     failures = 0
@@ -156,7 +166,7 @@ async def _supervise(
         _log.warning("the worker in this web process was stopped, and runs no more tasks")
 
 
-async def _shut_down(worker: Worker, supervisor: asyncio.Task[None]) -> None:
+async def _shut_down(worker: LifespanWorker, supervisor: asyncio.Task[None]) -> None:
     """Stop the worker gracefully. Wait until it has ended, because its client closes next."""
     if not worker._stop_requested:  # A second request would end the grace period.
         worker.stop()
@@ -173,7 +183,7 @@ async def _shut_down(worker: Worker, supervisor: asyncio.Task[None]) -> None:
 
 
 @contextmanager
-def _forced_by_ctrl_c(worker: Worker) -> Iterator[None]:
+def _forced_by_ctrl_c(worker: LifespanWorker) -> Iterator[None]:
     """Let Ctrl-C end the grace period. A server does not interrupt a lifespan's shutdown.
 
     SIGTERM is left alone: after Ctrl-C, a server's parent process sends it to the children too.

@@ -36,9 +36,9 @@ from dss.client.worker.attempts import (
     current_attempt,
     stop_abandoned_subprocesses,
 )
-from dss.client.worker.base import RunOnClient, WorkerBase, log_to_terminal
+from dss.client.worker.base import RunOnClient, log_to_terminal
 from dss.client.worker.default_client import default_client
-from dss.client.worker.lifespan import Lifespan, LifespanClients
+from dss.client.worker.lifespan import Lifespan, LifespanClients, LifespanWorker
 from dss.client.worker.lookups import worker_lookup
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
 from dss.client.worker.processes import Parent
@@ -195,7 +195,7 @@ class ConvertingTask[**P, R](Task[P, R]):
         async def result(self, message_id: str, *, wait: Duration | None = ...) -> Any: ...
 
 
-class Worker(WorkerBase[Client]):
+class Worker(LifespanWorker):
     """Receives task messages from queues, and calls the functions registered with `task`.
 
     An `async def` task runs on the event loop, and a `def` task in a thread.

@@ -10,11 +10,14 @@ from dss.base.limits import VISIBILITY_MS_MAX
 from dss.client.clock import clock_s
 from dss.client.errors import Closed
 from dss.client.queues.leases import Leases, lease_seconds, retry_during_outage
+from dss.client.queues.requests import Ending, QueueRequests, StoredResult
 from helpers.fakes.scripted_queue import ScriptedQueue, message
 from helpers.instant_timers import instant
 
 A, B, C = map(message, "abc")
 DOWN, DENIED, STALE = Unavailable("down"), Forbidden("denied"), Conflict("stale_receipt", "stale")
+RESULT = StoredResult(b"7", 1_000, "task")
+SETTLEMENTS = ("ack", "nack", "reject")
 
 
 async def holding(*messages):
@@ -137,8 +140,65 @@ async def test_starts_and_acks__only_those_that_met_an_outage_are_retried():
         queue.errors, retried = {(op, "b"): [DOWN], (op, "c"): [DENIED]}, after(1)
         await request([A, B, C])
         assert (queue.requests[op], clock_s()) == ([["a", "b", "c"], ["b"]], retried)
-    started = {"visibility_ms": 15_000, "started": True, "final_delivery": False}
-    assert (queue.options["extend"], leases.in_progress) == (started | {"draining": False}, 0)
+    flags = dict.fromkeys(("before_start", "at_most_once", "final_delivery", "draining"), False)
+    started = {"visibility_ms": 15_000, "started": True} | flags
+    assert (queue.options["extend"], leases.in_progress) == (started, 0)
+
+
+@pytest.mark.parametrize("has_started", [True, False])
+@pytest.mark.parametrize(
+    ("op", "ending", "is_late"),
+    [
+        ("batch", Ending("succeeded"), True),
+        ("batch", None, False),
+        ("ack", Ending("failed"), True),
+        ("ack", None, False),
+        ("reject", None, True),
+        ("nack", None, False),
+    ],
+)
+@instant
+async def test_lease_has_expired__only_the_outcome_of_a_started_message_is_sent(
+    op, ending, is_late, has_started
+):
+    leases, queue = await holding(A)
+    if has_started:
+        leases.unstarted.clear()
+    if ending is not None:
+        leases.end_as(A, ending)
+    leases.set_result(A, RESULT)
+    queue.errors = {("extend", "a"): [STALE]}
+    await leases.catch_up()
+    assert (A in leases, leases.in_progress) == (False, 0)
+    for _ in range(2):
+        if op == "batch":
+            await leases.acknowledge([A])
+        else:
+            await leases.settle(leases.ack if op == "ack" else getattr(queue, op), A)
+    sent = [options["results"] for name, options in queue.options.items() if name in SETTLEMENTS]
+    assert sent == ([[RESULT]] if is_late and has_started else [])
+    assert sum(len(queue.requests[name]) for name in SETTLEMENTS) == len(sent)
+    assert leases._expired == leases._results == leases._endings == {}
+
+
+@instant
+async def test_acks_with_results__are_split_by_size_and_keep_their_results_in_a_retry():
+    sent = []
+
+    async def call(op, args):
+        sent.append(args)
+        is_down = [receipt == "c" and len(sent) == 2 for receipt in args["receipts"]]
+        down = {"ok": False, "status": 503, "code": "unavailable"}
+        return {"results": [down if one else {"ok": True} for one in is_down]}
+
+    queue = QueueRequests(None, "jobs")
+    queue.call = call
+    large = RESULT._replace(value_json=600_000 * b"1")
+    results = await queue.ack("a", "b", "c", results=[large, None, RESULT])
+    assert [one.item for one in results if one.ok] == ["a", "b", "c"]
+    assert [args["receipts"] for args in sent] == [["a"], ["b", "c"], ["c"]]
+    values = [[one and one["value_json"] for one in args["results"]] for args in sent]
+    assert values == [[large.value_json], [None, b"7"], [b"7"]]
 
 
 @pytest.mark.parametrize(("error", "logged"), [(None, 0), (STALE, 0), (DENIED, 1)])

@@ -138,7 +138,7 @@ async def test_nodes_refuse_a_start__the_task_does_not_run():
 @pytest.mark.parametrize(
     ("error", "tries", "reason", "exhausted"),
     [
-        (None, 1, "its result was not stored: TooLarge: the result has 1,048,6", False),
+        (None, 1, "its result was not stored: TooLarge: the result has 1,048,", False),
         (Reject("no"), 1, "no", False),
         (KeyError(), 2, "KeyError", True),
         (TimeoutError("own"), 2, "own", True),

@@ -92,7 +92,7 @@ class Host:
     def start_task(self, deadline_s=99):
         tables, self.limit = (
             self.parent._children[0].tables,
-            TimeLimit(HELD, "", deadline_s, 1, 1, 1),
+            TimeLimit(HELD, "", deadline_s, 1, 1),
         )
         tables.receipts.add(HELD)
         tables.time_limits.add(self.limit)
@@ -148,7 +148,7 @@ def test_subprocesses_take_long_to_stop__a_limit_that_passes_meanwhile_fails_no_
 
     def start_tasks():
         host.start_task(deadline_s=2)
-        host.parent._children[0].tables.time_limits.add(TimeLimit(other, "", 3, 1, 1, 1))
+        host.parent._children[0].tables.time_limits.add(TimeLimit(other, "", 3, 1, 1))
         host.children[0].kill_child = Mock()
 
     host.play({0.1: start_tasks, 4: lambda: host.children[0].exit(code=-9), 5: host.parent.stop})

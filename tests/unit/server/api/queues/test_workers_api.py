@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from dss.client import Worker, connect
+from dss.client import Worker, connect, report_progress
 from dss.client.queues import heartbeat
 from dss.client.worker.attempts import current_attempt
 from dss.server.api.common.auth import Guard
@@ -226,6 +226,50 @@ def test_flood_of_workers_and_task_names__is_bounded(monkeypatch):
         assert len(await listed(setting, "finished", "totals")) == 3
         too_long = BUSY | {"running": 251 * BUSY["running"]}
         assert (await setting.post("jobs/heartbeat", too_long))[0] == 422
+
+    with_queue(scenario)
+
+
+@pytest.mark.parametrize("memory_bytes", [workers.HEARTBEATS_BYTES_MAX, 4_000])
+def test_more_tasks_than_one_heartbeat_lists__each_has_progress_and_can_be_cancelled(
+    monkeypatch, memory_bytes
+):
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_ITEMS_MAX", 10)
+    monkeypatch.setattr(workers, "HEARTBEATS_BYTES_MAX", memory_bytes)
+
+    async def scenario(setting, client, queue):
+        worker = Worker(client, queue="jobs", grace=0, concurrency=35)
+        started, interrupted = [], []
+
+        @worker.task("call")
+        async def call():
+            started.append(worker.task_id)
+            report_progress(worker.task_id)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                interrupted.append(worker.task_id)
+
+        async def has_progress(task_id):
+            return (await call.status(task_id)).progress == task_id
+
+        async def lists(count):
+            return await listed(setting, "running", "total") == count
+
+        sent = [await call.send() for _ in range(35)]
+        running = asyncio.create_task(worker.run(signals=False))
+        await until(lambda: sorted(started) == sorted(sent))
+        chosen = [started[-1], started[15], started[0]]
+        for task_id in chosen:
+            await until(partial(has_progress, task_id))
+            assert (await call.cancel(task_id)).state == "cancelled"
+        assert interrupted == chosen
+        for task_id in started[1:7]:  # The heartbeat loses its last part.
+            await call.cancel(task_id)
+        if memory_bytes > 4_000:
+            await until(partial(lists, 26))
+        worker.stop()
+        await running
 
     with_queue(scenario)
 
