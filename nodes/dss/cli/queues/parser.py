@@ -27,6 +27,7 @@ from dss.cli.common.options import (
     size,
 )
 from dss.cli.queues.rates import rate_or_empty
+from dss.cli.queues.task_parser import add_cancel_wait, add_search, add_task_id
 from dss.cli.queues.times import retention_or_empty
 
 if TYPE_CHECKING:
@@ -67,12 +68,12 @@ _COMMANDS = {
     "tail": ("admin:tail", "follow new messages without receiving them",
              "Runs until Ctrl-C. Messages that are consumed between two polls are not shown."),
     "withdraw": ("commands:withdraw", "delete messages by id, unless they are leased", ""),
-    "cancel": ("tasks:cancel", "cancel a task that is not running",
+    "cancel": ("task_cancel:cancel_waiting", "cancel a task that is not running",
                "The result of a Worker or Django task becomes a failure, and that of a Celery task "
                "becomes REVOKED. `dss task cancel` also stops a running task."),
     "run-now": ("tasks:run_now", "end the delay of a task or message",
                 "This also ends the backoff before a retry. Limits and pauses still apply."),
-    "interrupt": ("activity:interrupt", "cancel a running task",
+    "interrupt": ("task_cancel:interrupt", "cancel a running task",
                   "The task is not retried, and its result becomes a failure. `dss queue running` "
                   "shows which tasks can be interrupted. `dss task cancel` also cancels a waiting "
                   "task."),
@@ -301,22 +302,16 @@ def _add_admin_arguments(parsers: Parsers) -> None:
     peek.add_argument("--state", choices=("ready", "leased", "delayed", "behind"),
                       help="show only the messages that consumers hold (leased), or that wait for "
                       "a consumer, a delay or their key")  # fmt: skip
-    peek.add_argument(
-        "--search", metavar="TEXT",
-        help="show only the tasks whose name, id, key or arguments contain this text, and the "
-        "other messages whose body does; case is ignored",
-    )  # fmt: skip
+    add_search(peek)
     peek.add_argument("--cursor", help="continue a search that has stopped before the end")
     peek.add_argument(
         "--details", action="store_true",
         help="show each message in full: where it runs or why it waits, and its last failure",
     )  # fmt: skip
     for name in ("cancel", "run-now", "interrupt"):
-        parsers[name].add_argument("id", metavar="ID", help="the id of the task or of its message")
-        parsers[name].add_argument(
-            "--by", choices=("task", "message"),
-            help="the kind of ID (default: either, but an ambiguous ID is refused)",
-        )  # fmt: skip
+        add_task_id(parsers[name])
+    for name in ("cancel", "interrupt"):
+        add_cancel_wait(parsers[name])
     for name in ("delete", "purge", "drop"):
         add_yes(parsers[name])
     for parser in (peek, redrive, parsers["drop"]):
@@ -331,10 +326,11 @@ def _add_admin_arguments(parsers: Parsers) -> None:
     tail.add_argument("--every", type=interval, default=1.0, metavar="SECONDS",
                       help="polling interval (default: 1)")  # fmt: skip
     parsers["withdraw"].add_argument("id", nargs="+", metavar="ID",
-                                     help="message ids, from dss queue send or peek")  # fmt: skip
+                                     help="the ids of messages or of their tasks")  # fmt: skip
     parsers["drop"].add_argument("id", nargs="*", metavar="ID",
-                                 help="dead letter ids, from dss queue peek --dead")  # fmt: skip
-    redrive.add_argument("id", nargs="*", metavar="ID", help="dead letter ids (default: all)")
+                                 help="the ids of dead letters or of their tasks")  # fmt: skip
+    redrive.add_argument("id", nargs="*", metavar="ID",
+                         help="dead letter or task ids (default: all)")  # fmt: skip
     redrive.add_argument(
         "--to", metavar="OTHER", help="destination queue (default: the queue that they came from)"
     )
