@@ -23,6 +23,7 @@ class Jobs:
 
     def __init__(self, setting):
         self.setting = setting
+        self.streams = []
         self.cache_writes = []
         """The keys of the results that the nodes have stored for cancelled tasks."""
         for service in setting.services:
@@ -71,6 +72,11 @@ class Jobs:
         status, response = await self.setting.get(f"jobs/tasks/result?{query}", node)
         assert status == 200, response
         return response
+
+    async def stream(self, node=1):
+        """Open a stream, which the end of the scenario closes."""
+        self.streams.append(await self.setting.stream(node))
+        return self.streams[-1]
 
     async def leader(self):
         """Return the number of the node that leads the queue's only partition."""
@@ -126,7 +132,11 @@ def with_jobs(scenario, settings=None, guard=None, **world):
             setting.world.apply(number, [SetClock(round(1_000 * time.time()))])
         jobs = Jobs(setting)
         await jobs.configure(**(settings or {}))
-        await scenario(jobs)
+        try:
+            await scenario(jobs)
+        finally:
+            for stream in jobs.streams:
+                await stream.ws.close()
 
     run_with_queue_servers(prepared, guard, **world)
 

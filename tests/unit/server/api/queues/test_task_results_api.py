@@ -53,7 +53,7 @@ def test_lookup_with_a_name__knows_no_other_task_and_no_guessed_message_id(has_e
         message_id = (await jobs.status(sent))["id"]
         if has_ended:
             await jobs.succeed("secret")
-        stream = await jobs.setting.stream(await jobs.leader())
+        stream = await jobs.stream(await jobs.leader())
         for query in ({"id": sent, "name": "other"}, {"id": message_id, "name": "export"}):
             for op in ("task.status", "task.result", "task.cancel"):
                 assert await stream.one(op, queue="jobs", **query) == (200, {"state": "unknown"})
@@ -67,7 +67,7 @@ def test_merged_send__leads_to_the_surviving_task_and_its_result():
     async def scenario(jobs):
         first, second = [await jobs.send_task(unique_id="acme") for _ in range(2)]
         assert (await jobs.status(second))["task_id"] == first
-        stream = await jobs.setting.stream(await jobs.leader())
+        stream = await jobs.stream(await jobs.leader())
         waiting = asyncio.create_task(
             stream.one("task.result", queue="jobs", id=second, wait_ms=WAIT_MS)
         )
@@ -93,7 +93,7 @@ ENDS = {
 def test_wait__is_woken_on_every_node_by_any_end(settings, state):
     async def scenario(jobs):
         sent = await jobs.send_task()
-        streams = [await jobs.setting.stream(node) for node in (1, 2, 3, 1, 2, 3)]
+        streams = [await jobs.stream(node) for node in (1, 2, 3, 1, 2, 3)]
         waits = [
             asyncio.create_task(stream.one(op, queue="jobs", id=sent, wait_ms=WAIT_MS))
             for stream, op in zip(streams, 3 * ["task.result", "task.status"], strict=True)
@@ -110,7 +110,7 @@ def test_wait__is_woken_on_every_node_by_any_end(settings, state):
 def test_wait__survives_an_outage_and_a_new_leader():
     async def scenario(jobs):
         sent, world, leader = await jobs.send_task(), jobs.setting.world, await jobs.leader()
-        streams = [await jobs.setting.stream(node) for node in (1, 2, 3)]
+        streams = [await jobs.stream(node) for node in (1, 2, 3)]
         waits = [
             asyncio.create_task(stream.one("task.result", queue="jobs", id=sent, wait_ms=WAIT_MS))
             for stream in streams
@@ -158,7 +158,7 @@ def test_wait__does_not_end_with_a_retry(partitions, retry_is_first):
 def test_waiters__end_with_their_time_their_client_or_their_queue_and_are_bounded():
     async def scenario(jobs):
         sent, leader = await jobs.send_task(), await jobs.leader()
-        stream, other = [await jobs.setting.stream(leader) for _ in range(2)]
+        stream, other = [await jobs.stream(leader) for _ in range(2)]
         request = {"queue": "jobs", "id": sent, "wait_ms": WAIT_MS}
         assert (await stream.one("task.result", **request | {"wait_ms": 60}))[1][
             "state"
@@ -186,7 +186,7 @@ def test_results_on_the_leaders_stream__need_no_task_and_reach_their_own_callers
 
     async def scenario(jobs):
         sent = [await jobs.send_task() for _ in range(20)]
-        caller, worker = [await jobs.setting.stream(await jobs.leader()) for _ in range(2)]
+        caller, worker = [await jobs.stream(await jobs.leader()) for _ in range(2)]
         requests = [
             ("task.result", {"queue": "jobs", "id": one, "wait_ms": WAIT_MS}) for one in sent
         ]
@@ -212,7 +212,7 @@ def test_large_results_of_many_acks__are_split_into_commands_that_fit():
 
     async def scenario(jobs):
         sent = [await jobs.send_task() for _ in range(3)]
-        stream, entries = await jobs.setting.stream(), jobs.setting.entries
+        stream, entries = await jobs.stream(), jobs.setting.entries
         messages = (await jobs.post("receive", max=3))["messages"]
         fields = {"queue": "jobs", "results": [{"value_json": value, "ttl_ms": 9_000}]}
         before = entries()
@@ -229,12 +229,13 @@ def test_large_results_of_many_acks__are_split_into_commands_that_fit():
 
 
 @pytest.mark.parametrize(
-    ("values", "status"), [([b"1", b"2"], 422), ([b"{"], 422), ([b"1" * (BODY_BYTES_MAX + 1)], 413)],
+    ("values", "status"),
+    [([b"1", b"2"], 422), ([b"{"], 422), ([b"1" * (BODY_BYTES_MAX + 1)], 413)],
     ids=["count", "not JSON", "size"],
 )  # fmt: skip
 def test_ack_with_bad_results__is_refused_and_ends_nothing(values, status):
     async def scenario(jobs):
-        sent, stream = await jobs.send_task(), await jobs.setting.stream()
+        sent, stream = await jobs.send_task(), await jobs.stream()
         results = [{"value_json": value, "ttl_ms": 9_000} for value in values]
         receipt = (await jobs.receive())["receipt"]
         assert (await stream.one("ack", queue="jobs", receipt=receipt, results=results))[
@@ -278,7 +279,7 @@ def test_result__is_readable_by_exactly_the_tokens_that_may_read_its_former_cach
             jobs.setting.http.headers.update(bearer_of(token.name))
             responses = [await jobs.setting.get(f"jobs/tasks/result?id={sent}")]
             if token.name != "viewer":
-                stream = await jobs.setting.stream(leader)
+                stream = await jobs.stream(leader)
                 responses.append(await stream.one("task.result", queue="jobs", id=sent))
             for status, body in responses:
                 assert (status, "secret" in str(body)) == (200 if may_read else 403, may_read), (
@@ -312,7 +313,7 @@ def test_task_headers__leave_the_sender_all_of_its_own():
 
 def test_level_7__refuses_task_ids_but_serves_other_messages_and_their_cancellation():
     async def scenario(jobs):
-        stream = await jobs.setting.stream()
+        stream = await jobs.stream()
         plain = {"queue": "jobs", "body_json": b"1"}
         task = plain | {"headers": task_headers(new_task_id())}
         check = {"queue": "jobs", "id": "none", "by": "message", "name": "-"}

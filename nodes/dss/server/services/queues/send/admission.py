@@ -287,6 +287,4 @@ def _adds_alias(
     if machine is None or not isinstance(command, SendWithOptions):
         return False
     ids = [(item.message.headers or {}).get(ID_HEADER) for item in command.messages]
-    return any(
-        look_up(machine, command.queue, task_key(each), 0, {}) is None for each in ids if each
-    )
+    return any(look_up(machine, command.queue, task_key(each), 0) is None for each in ids if each)

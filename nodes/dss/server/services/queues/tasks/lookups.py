@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -37,7 +37,7 @@ Each waiting caller can start a search, and each step takes a share of every eve
 LEADER_BACKOFF_S: Final = 0.1
 """How long a wait pauses while its partition has no reachable leader."""
 
-Rank = tuple[Any, ...]
+Rank = tuple[int, ...]
 """The message with the highest rank determines the state of a task that has several."""
 
 
@@ -114,7 +114,8 @@ class Lookups:
         layout = self._partitions.layout(entry)
         found = await self._find_in(entry.name, layout, key)
         if not any(stored.is_known for stored in found) and len(layout) < self._partitions.count:
-            # A message stays in its partition when it moves to another queue.
+            # A message stays in its partition when it moves to another queue, and so does a record
+            # when its queue's partitions change.
             leaders = self._partitions.leaders()
             responses, _ = await LOCATE.call_each(self._transport, leaders, (entry.name, key))
             others = set(self._locate(entry.name, key)).union(*responses.values())
@@ -131,7 +132,7 @@ class Lookups:
         return [
             partition
             for partition, machine in self._partitions.machines.items()
-            if not machine.is_empty and look_up(machine, queue, key, now_ms, {}) is not None
+            if not machine.is_empty and look_up(machine, queue, key, now_ms) is not None
         ]
 
     async def find(self, queue: str, partition: int, subject: Subject) -> Stored:
@@ -281,7 +282,7 @@ class Lookups:
         waiter = self._waiters.add(machine, queue, subject, loop.time() + wait_ms / 1_000, wake)
         try:
             if isinstance(subject, int):
-                found = look_up(machine, queue, subject, self._partitions.unix_ms(), {})
+                found = look_up(machine, queue, subject, self._partitions.unix_ms())
                 is_unchanged = isinstance(found, Found) and found.outcome is None
             else:
                 stored = await self.read(queue, partition, subject)

@@ -12,7 +12,7 @@ from dss.base.errors import DssError
 from dss.base.tasks import TaskSet
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.endings import RETRIED
-from dss.server.core.queues.task_lookup import Found, Unread, look_up
+from dss.server.core.queues.task_lookup import Found, look_up
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.services.queues.tasks.waiters import Waiter, Waiters
 
@@ -114,10 +114,5 @@ class ResultReads:
         machine = self._partitions.machines.get(read.partition)
         if machine is None:
             return None
-        now_ms = self._partitions.unix_ms()
-        found = look_up(machine, read.queue, read.key, now_ms, {})
-        if isinstance(found, Unread):
-            payloads = zip(found.sequences, machine.payloads.get(found.sequences), strict=True)
-            pages = {sequence: page for sequence, page in payloads if page is not None}
-            found = look_up(machine, read.queue, read.key, now_ms, pages)
+        found = look_up(machine, read.queue, read.key, self._partitions.unix_ms())
         return found if isinstance(found, Found) and read.name in (None, found.name) else None

@@ -246,6 +246,9 @@ def stored_state(queue: str, stored: Stored) -> TaskState:
         if stored.outcome is None:
             return TaskState.UNKNOWN
         return TaskState(STATE_OF_OUTCOME[stored.outcome])
+    if stored.holder != queue and stored.record is not None:
+        # A late ack does not remove the message from the dead-letter queue.
+        return TaskState(STATE_OF_OUTCOME[stored.record.outcome])
     if item.state == "dead" or stored.holder != queue:
         return TaskState.FAILED
     if item.state == "ended":
