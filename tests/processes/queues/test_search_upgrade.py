@@ -11,13 +11,13 @@ from tools.cluster.http import request
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("replicas", [1, 3])
 def test_search_for_words__is_exact_or_refused(released, tmp_path, capsys, replicas):
-    nodes = NodeProcesses(tmp_path / "data", (1, 2, 0), {"REPLICAS": str(replicas)})
+    nodes = NodeProcesses(tmp_path / "data", (1, 3, 0), {"REPLICATION_FACTOR": str(replicas)})
     nodes.env_of("queue-1")["PYTHONPATH"] = str(released)
     try:
         nodes.start()
-        old, new = nodes.urls("queue")
+        old, new, _ = nodes.urls("queue")
 
         def dss(url, *words):
             capsys.readouterr()

@@ -34,9 +34,7 @@ export function DeadLetters({ queue, parameters }) {
   const query = { ...match, ...searchQuery(parameters), body_bytes_max: BODY_BYTES_MAX };
   const poll = usePage(deadSource(holder, query), query, cursor, search);
   const sourcesFor = (name) => ({
-    sources: [
-      deadSource(holder, { ...query, ...searchFor(name, query), body_bytes_max: 0 }),
-    ],
+    sources: [deadSource(holder, { ...query, ...searchFor(name, query), body_bytes_max: 0 })],
   });
 
   const run = (operation, body) => async () => {

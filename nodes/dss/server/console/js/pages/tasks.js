@@ -76,8 +76,7 @@ function useSearch({ prefix, ...query }) {
     show({ isRunning: true, error: null });
     try {
       const { names, denied } = earlier ?? (await queueNames(prefix, allows));
-      const scan =
-        earlier?.scan ?? new Scan(sourcesOf(names, query, BODY_BYTES_MAX), matches);
+      const scan = earlier?.scan ?? new Scan(sourcesOf(names, query, BODY_BYTES_MAX), matches);
       const onProgress = () =>
         show({ names, denied, scan, ...(!keepsRows && { rows: scan.rows }) });
       onProgress();

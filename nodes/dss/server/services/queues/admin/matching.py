@@ -53,7 +53,7 @@ def may_have_words(item: PeekedItem, words: Words) -> bool:
     return words.may_be_in(folded("\n".join(texts)))
 
 
-def has_words(item: PeekedItem, words: Words) -> bool:
+async def has_words(item: PeekedItem, words: Words) -> bool:
     """Search the name, arguments, key and error of an item whose task is decoded, and its ids."""
     task = item.task
     texts = [item.key, _error_of(item)]
@@ -64,7 +64,7 @@ def has_words(item: PeekedItem, words: Words) -> bool:
     else:
         texts += [task.name, task.error, *map(unescaped, _arguments(task, item.body))]
         ids.append(task.id)
-    return words.are_in(
+    return await words.are_in(
         [folded(text) for text in texts if text], [folded(text) for text in ids if text]
     )
 

@@ -327,7 +327,7 @@ class Peeker:
         ]
         if not request.reads_payloads and request.body_bytes_max is None:
             return items  # The serving node decodes the few that it returns.
-        selected = [_selected(request, one) async for one in _in_steps(items)]
+        selected = [await _selected(request, one) async for one in _in_steps(items)]
         return [_shortened(one, request.body_bytes_max) for one in selected if one is not None]
 
 
@@ -395,14 +395,14 @@ async def _in_steps(items: list[PeekedItem]) -> AsyncIterator[PeekedItem]:
             yield_at_s = time.perf_counter() + DECODE_STEP_S
 
 
-def _selected(request: PeekRequest, item: PeekedItem) -> PeekedItem | None:
+async def _selected(request: PeekRequest, item: PeekedItem) -> PeekedItem | None:
     """Return the item with its task, or None if the request does not select it."""
     words = words_of(request.text) if request.by_words and request.text else None
     if words is not None and not may_have_words(item, words):
         return None
     item = with_task(item)
     if words is not None:
-        has_text = has_words(item, words)
+        has_text = await has_words(item, words)
     else:
         has_text = not request.text or has_substring(item, request.text.casefold())
     return item if has_text and _is_selected_task(item, request.tasks) else None

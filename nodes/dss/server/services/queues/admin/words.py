@@ -5,6 +5,7 @@ that follow each other with only punctuation or spaces between them. Each term b
 expression that starts with a literal, so that a long text is scanned without being split.
 """
 
+import asyncio
 import re
 import unicodedata
 from collections.abc import Container, Sequence
@@ -32,7 +33,12 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _UUID_CHARS: Final = 36
 _PUNCTUATION: Final = "\"'`()[]{}<>,;."
 """What may surround a pasted id or address."""
-_ESCAPE: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\x[0-9a-fA-F]{2}|\\[\\bfnrt]")
+_CODE_ESCAPE: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\x[0-9a-fA-F]{2}")
+_SEPARATOR: Final = r"[\W_]{0,24}"
+_MATCH_CHARS_MAX: Final = 4_096
+"""The length of the longest phrase that a search can have, with the longest separators."""
+_STEP_CHARS: Final = 16_384
+"""How much of a text is scanned before the event loop runs. That usually takes 0.1 ms."""
 
 
 def folded(text: str) -> str:
@@ -45,16 +51,19 @@ def folded(text: str) -> str:
 
 def unescaped(text: str) -> str:
     r"""Resolve the escapes of JSON or of Python's `repr`, so that `\n42` has the word 42."""
-    return _ESCAPE.sub(_character, text) if "\\" in text else text
+    if "\\" not in text:
+        return text
+    text = text.replace("\\\\", " ")  # A backslash itself only separates words.
+    for letter in "bfnrt":
+        text = text.replace(f"\\{letter}", " ")
+    return _CODE_ESCAPE.sub(_character, text)
 
 
 def _character(escape: re.Match[str]) -> str:
     text = escape[0]
     if text[1] == "u":
         return bytes.fromhex(text.replace("\\u", "")).decode("utf-16-be", errors="replace")
-    if text[1] == "x":
-        return chr(int(text[2:], 16))
-    return "\\" if text[1] == "\\" else " "
+    return chr(int(text[2:], 16))
 
 
 class _Term:
@@ -71,13 +80,24 @@ class _Term:
             address = re.escape(self.text)
             pattern = rf"{address}(?<![a-z0-9_.+-]{address})(?![a-z0-9-]|\.[a-z0-9])"
         else:
-            pattern = r"[\W_]{0,64}".join(map(_word_pattern, words)) or re.escape(self.text)
+            pattern = _SEPARATOR.join(map(_word_pattern, words)) or re.escape(self.text)
         self._pattern = re.compile(pattern)
 
-    def is_in(self, text: str) -> bool:
-        position = 0
-        while found := self._pattern.search(text, position):
+    async def is_in(self, texts: Sequence[str]) -> bool:
+        for text in texts:
+            for position in range(0, len(text), _STEP_CHARS):
+                if position:
+                    await asyncio.sleep(0)
+                if self._starts_in(text, position, position + _STEP_CHARS):
+                    return True
+        return False
+
+    def _starts_in(self, text: str, position: int, limit: int) -> bool:
+        """Return True if a match starts at or after `position`, and before `limit`."""
+        while found := self._pattern.search(text, position, limit + _MATCH_CHARS_MAX):
             start, end = found.span()
+            if start >= limit:  # The end of the scanned part may have cut its last word.
+                break
             if not (_splits(text, start) or _splits(text, end) or _is_in_uuid(text, start, end)):
                 return True
             position = start + 1
@@ -138,12 +158,17 @@ class Words:
         """Return False if no part of `text` can match. This is far cheaper than `are_in`."""
         return any(all(term.literal in text for term in terms) for terms in self._readings)
 
-    def are_in(self, texts: Sequence[str], ids: Container[str] = ()) -> bool:
+    async def are_in(self, texts: Sequence[str], ids: Container[str] = ()) -> bool:
         """Return True if each term is in one of `texts`, or is one of the `ids` as a whole."""
-        return self._whole in ids or any(
-            all(term.text in ids or any(map(term.is_in, texts)) for term in terms)
-            for terms in self._readings
-        )
+        if self._whole in ids:
+            return True
+        for terms in self._readings:
+            for term in terms:
+                if not (term.text in ids or await term.is_in(texts)):
+                    break
+            else:
+                return True
+        return False
 
 
 @lru_cache(maxsize=16)

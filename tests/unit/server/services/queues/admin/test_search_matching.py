@@ -58,9 +58,21 @@ def plain(value):
 TASKS = [worker, celery, compressed_celery, dramatiq]
 
 
+def steps_of(coroutine):
+    """Run a coroutine that only yields to the loop. Return its value and each step's CPU time."""
+    times_s = []
+    while True:
+        started_s = time.thread_time()
+        try:
+            coroutine.send(None)
+        except StopIteration as end:
+            return end.value, [*times_s, time.thread_time() - started_s]
+        times_s.append(time.thread_time() - started_s)
+
+
 def finds(search, item):
     words = words_of(search)
-    is_found = has_words(with_task(item), words)
+    is_found, _ = steps_of(has_words(with_task(item), words))
     assert may_have_words(item, words) or not is_found, "the quick check has dropped a match"
     return is_found
 
@@ -146,8 +158,20 @@ def test_substring__also_matches_inside_words_and_ids():
     assert not has_substring(item, "3-4")
 
 
-def test_search_of_a_large_body_full_of_near_matches__takes_milliseconds():
-    item = plain([142] * 200_000)
-    started_s = time.thread_time()
-    assert not finds("42", item)
-    assert time.thread_time() - started_s < 0.25
+@pytest.mark.parametrize(
+    ("search", "value"),
+    [("42", [142] * 200_000), ("42", "é42 " * 100_000), ("a-" * 10 + "b", "a " * 400_000)],
+    ids=["numbers", "accents", "phrase"],
+)
+def test_large_body_full_of_near_matches__is_searched_in_short_steps(search, value):
+    is_found, times_s = steps_of(has_words(plain(value), words_of(search)))
+    assert not is_found
+    assert len(times_s) > 20
+    assert max(times_s) < 0.25
+
+
+def test_word_at_the_border_of_two_steps__is_matched_as_a_whole():
+    for border in (16_384, 16_384 + 4_096):
+        for length in range(border - 12, border + 2):
+            assert finds('"order 42"', plain(" " * length + "order 42"))
+            assert not finds("42", plain(" " * length + "142 420"))
