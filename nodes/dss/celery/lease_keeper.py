@@ -9,6 +9,7 @@ The keeper runs this file as a script, so that it does not load Celery. It ends 
 """
 
 import json
+import logging
 import mmap
 import os
 import signal
@@ -32,6 +33,10 @@ ROUNDS: Final = 4
 """How many times per lease the keeper reads the list. It skips the tasks that it first sees."""
 POLL_S: Final = 1.0
 """How often the worker and the keeper each check that the other one is running."""
+RETRY_S: Final = 60.0
+"""The delay after the keeper could not be started."""
+
+_log = logging.getLogger("dss.client")
 
 
 class LeaseKeeper:
@@ -61,8 +66,15 @@ class LeaseKeeper:
             return
         if self._process is not None and self._process.poll() is None:
             return
+        try:
+            self._spawn()
+        except OSError as error:
+            self._check_at_s = now_s + RETRY_S
+            _log.warning("a task that holds the GIL can lose its lease: %s", error)
+
+    def _spawn(self) -> None:
         if self._memory is None:
-            self._file = tempfile.TemporaryFile(prefix="dss-celery-")  # noqa: SIM115 - see `close`
+            self._file = _anonymous_file()
             self._file.truncate(TASKS_MAX * SLOT_BYTES)
             self._memory = mmap.mmap(self._file.fileno(), 0)
         settings = {
@@ -99,6 +111,12 @@ class LeaseKeeper:
             self._process.wait()
         if self._file is not None:
             self._file.close()
+
+
+def _anonymous_file() -> Any:
+    if hasattr(os, "memfd_create"):  # A container may have no writable directory.
+        return open(os.memfd_create("dss-celery-leases"), "r+b")
+    return tempfile.TemporaryFile(prefix="dss-celery-")
 
 
 def _listed(memory: mmap.mmap) -> set[bytes]:

@@ -115,7 +115,7 @@ class Waiters:
             finished.add(task_id)
             return
         if _is_lost(status):
-            raise WorkerLostError(f"task {task_id} is a dead letter: {status.error}")
+            raise WorkerLostError(f"task {task_id} has ended without a result: {status.error}")
         error = TaskGone(f"task {task_id} has ended without a result: its state is {status.state}")
         error.status = status
         raise error
