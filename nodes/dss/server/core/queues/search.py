@@ -12,6 +12,7 @@ from dss.server.core.queues.failures import Failures
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.records import DELAYED, NO_FAILURE, READY, STATES, Record
+from dss.server.core.queues.task_selection import positions_of
 
 STEP_EFFORT: Final = 1_000
 """The work of one step, in units of one comparison of a failure or of a block's states. That is
@@ -46,6 +47,8 @@ class Filter(msgspec.Struct, frozen=True, omit_defaults=True):
     """A column, and the lowest and the highest value of the rows in it. Never sent to a peer."""
     outcomes: frozenset[int] | None = None
     """Selects entries of the history by their outcome. Never sent to a peer."""
+    unindexed: bool = False
+    """If True, select only the rows without a task id. A node of 0.4.0 has no others."""
 
     @property
     def reads_failures(self) -> bool:
@@ -98,7 +101,7 @@ def search_step(
     for number, block in enumerate(blocks):
         if effort >= STEP_EFFORT:
             return found, blocks[number - 1].first if reverse else block.first - 1
-        positions, cost = _matching(index.failures, block, wanted)
+        positions, cost = _selected(index, block, wanted)
         effort += cost
         if positions:
             beyond = _beyond(block, positions, after, reverse)
@@ -126,8 +129,17 @@ def _find_one(
     span = index.find(sequence)
     if span is None or (after and (sequence >= after if reverse else sequence <= after)):
         return []
-    positions, _ = _matching(index.failures, span.block, wanted)
+    positions, _ = _selected(index, span.block, wanted)
     return [index.record(span.block, span.start)] if span.start in positions else []
+
+
+def _selected(index: MessageIndex, block: Block, wanted: Filter) -> tuple[Sequence[int], int]:
+    """Do as `_matching`, and also apply `unindexed`."""
+    if not wanted.unindexed:
+        return _matching(index.failures, block, wanted)
+    unindexed, effort = positions_of(index, block, unindexed=True)
+    positions, cost = _matching(index.failures, block, wanted) if unindexed else ((), 0)
+    return sorted(set(unindexed).intersection(positions)), effort + cost
 
 
 def _matching(failures: Failures, block: Block, wanted: Filter) -> tuple[Sequence[int], int]:
