@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 from pydantic import BaseModel, Field, PositiveInt, SerializeAsAny
 
+from dss.base.limits import BODY_BYTES_MAX
 from dss.client import Invalid, TaskFailed, Unavailable, Worker, connect
 from dss.client.worker.schedules import Scheduler
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, TimeLimit
@@ -152,7 +153,7 @@ def test_worker_lost_in_the_last_delivery_that_the_queue_allows__the_failure_is_
         await queue.receive(wait=None, visibility=0.1)  # a worker that crashes
         working = asyncio.create_task(worker.run(signals=False))
         await counts(queue, dead=1)
-        with pytest.raises(TaskFailed, match="its worker crashed"):
+        with pytest.raises(TaskFailed, match="lease"):
             await task.result(sent, wait=0)
         worker.stop()
         await working
@@ -171,38 +172,35 @@ def failing(method, failures):
     return call
 
 
-def test_cache_outage__the_result_is_stored_later_and_the_task_runs_once(cluster, monkeypatch):
-    monkeypatch.setattr("dss.client.worker.runner.OUTAGE_S", 0.01)
-
+def test_worker_without_a_cache__stores_results_up_to_the_limit(cluster):
     async def scenario(worker, queue):
-        cache, ran = worker.client.cache, []
-        cache.set = failing(cache.set, ["down"] * 3)
-        task = worker.task("work", result_ttl=HOUR)(lambda: ran.append(1) or len(ran))
+        vars(worker.client)["cache"] = None
+        task = worker.task("work", result_ttl=HOUR)(lambda size: size * "x")
+        # The stored form adds a few fields to the value.
+        sizes = [BODY_BYTES_MAX - 100, 1, BODY_BYTES_MAX - 100, 400_000, 400_000, BODY_BYTES_MAX]
+        *fitting, too_large = [await task.send(size) for size in sizes]
         working = asyncio.create_task(worker.run(signals=False))
-        assert await task.result(await task.send()) == 1
-        await counts(queue, acked=1, nacked=0)
+        assert [len(await task.result(sent)) for sent in fitting] == sizes[:-1]
+        with pytest.raises(TaskFailed, match="at most 1,048,576 are allowed"):
+            await task.result(too_large)
+        await counts(queue, acked=5, nacked=0, dead=1)
         worker.stop()
         await working
 
     with_worker(cluster, scenario)
 
 
-def test_cache_outage__the_failure_of_a_killed_task_is_stored_later(cluster):
+def test_task_is_killed_in_its_last_attempt__the_parent_stores_its_failure(cluster):
     async def scenario(worker, queue):
-        cache = worker.client.cache
-        cache.add = failing(cache.add, ["down"])
         task = worker.task("work", retries=0, result_ttl=HOUR)(lambda: None)
         sent = await task.send()
         [message] = await queue.receive(wait=None, visibility=HOUR)
-        limit = TimeLimit(Receipt(0, message.receipt), sent, 0.0, 1.0, None, HOUR)
+        limit = TimeLimit(Receipt(0, message.receipt), message.id, 0.0, 1.0, None)
         keeper = LeaseKeeper(worker.client, [queue.name], HOUR, list)
         await keeper.settle_killed([limit], [limit.receipt])
-        working = asyncio.create_task(worker.run(signals=False))
-        await counts(queue, dead=1)
-        with pytest.raises(TaskFailed):
-            await task.result(sent, wait=0)
-        worker.stop()
-        await asyncio.gather(working, keeper.end([], ""))
+        with pytest.raises(TaskFailed, match="timeout of 1 s"):
+            await task.result(sent)
+        await keeper.end([], "")
 
     with_worker(cluster, scenario)
 

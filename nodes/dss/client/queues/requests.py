@@ -231,7 +231,8 @@ class QueueRequests:
                 raise Conflict(
                     "feature_level",
                     f"this worker needs feature level {TASK_RECORDS_LEVEL}. Upgrade all nodes "
-                    "first, remove FEATURE_LEVEL_MAX, and check the level with `dss status`",
+                    "first, remove FEATURE_LEVEL_MAX, and check the level with `dss status` "
+                    f"({error.message})",
                 ) from error
             if isinstance(error, (Indeterminate, *RETRYABLE)):
                 raise
