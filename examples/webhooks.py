@@ -23,7 +23,7 @@ worker = Worker(queue=QUEUE, concurrency=16)
 @worker.task("deliver", retries=2, pause=BACKOFF_S, timeout=10)
 async def deliver(url: str, event: dict[str, Any]) -> None:
     """POST the event to the URL. Any exception, including an error status, fails the attempt."""
-    # Delivery is at least once. The message id is the same in every attempt, so the receiver can
+    # Delivery is at least once. The task id is the same in every attempt, so the receiver can
     # use it to ignore duplicates.
     headers = {"Idempotency-Key": worker.task_id}
     async with (

@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -61,7 +62,7 @@ def working(cluster, folder, name, lease=120, processes=0):
     source = PROGRAM.replace("sys.argv[1:]", repr((name, lease, processes)))
     (folder / "site_tasks.py").write_text(source)
     (folder / "starts").touch()
-    command = [sys.executable, "-m", "dss", "worker", "site_tasks:worker"]
+    command = [Path(sys.executable).with_name("dss"), "worker", "site_tasks:worker"]
     env = environment() | {"DSS_ENDPOINTS": cluster.endpoints()}
     with subprocess.Popen(command, cwd=folder, env=env) as process:
         try:

@@ -172,6 +172,25 @@ def failing(method, failures):
     return call
 
 
+def test_running_task_and_its_hooks__see_the_id_that_send_has_returned(cluster):
+    async def scenario(worker, queue):
+        seen = []
+
+        @worker.around_task
+        def hook(call):
+            seen.extend([call.task_id, call.message.id])
+            yield
+
+        task = worker.task("work", result_ttl=HOUR)(lambda: [worker.task_id, worker.message.id])
+        working = asyncio.create_task(worker.run(signals=False))
+        sent = await task.send()
+        assert await task.result(sent) == seen == [sent, sent]
+        worker.stop()
+        await working
+
+    with_worker(cluster, scenario)
+
+
 def test_worker_without_a_cache__stores_results_up_to_the_limit(cluster):
     async def scenario(worker, queue):
         vars(worker.client)["cache"] = None

@@ -16,6 +16,9 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
 
+from msgspec.structs import replace
+
+from dss.base.task_ids import ID_HEADER
 from dss.client.clock import clock_s
 from dss.client.queues.messages import Message
 from dss.client.queues.task_logs import task_id_of
@@ -164,6 +167,11 @@ class Attempt:
             return False
         # An older process belongs to an earlier task that ran in the same thread.
         return (int(process.started) + 1) / os.sysconf("SC_CLK_TCK") >= self.began_s
+
+
+def with_task_id(message: Message) -> Message:
+    """Return a message as its task sees it: the `id` is the one that `Task.send` has returned."""
+    return replace(message, id=message.headers.get(ID_HEADER, message.id))
 
 
 def track_executor_calls(loop: asyncio.AbstractEventLoop) -> None:

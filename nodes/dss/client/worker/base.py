@@ -25,7 +25,7 @@ from dss.client.queues.leases import retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import apply_settings
-from dss.client.worker.attempts import Attempt, current_attempt
+from dss.client.worker.attempts import Attempt, current_attempt, with_task_id
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.child_schedules import ChildSchedules
 from dss.client.worker.cron import Cron
@@ -269,8 +269,8 @@ class WorkerBase[C]:
 
     @property
     def message(self) -> Message:
-        """The queue message that the current task is processing. Retries have the same `id`."""
-        return _attempt("message").message
+        """The queue message that the current task is processing. Its `id` is the task's id."""
+        return with_task_id(_attempt("message").message)
 
     @property
     def task_id(self) -> str:

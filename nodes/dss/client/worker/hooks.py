@@ -10,7 +10,7 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -18,7 +18,7 @@ from dss.base.errors import Invalid
 from dss.client.queues.messages import Message
 from dss.client.queues.task_logs import task_id_of
 from dss.client.signatures import signature_of
-from dss.client.worker.attempts import Attempt
+from dss.client.worker.attempts import Attempt, with_task_id
 from dss.client.worker.django_connections import (
     django_has_databases,
     fresh_connections,
@@ -50,7 +50,7 @@ class TaskCall:
     queue: str
     """The name of the queue that the message came from."""
     message: Message
-    """The queue message."""
+    """The queue message, as `Worker.message` returns it."""
 
     @property
     def task_id(self) -> str:
@@ -142,6 +142,8 @@ class Hooks:
         The `async def` hooks run on the event loop, outside the `def` hooks. The `def` hooks run
         where the task's function runs, so they can use its thread-local state.
         """
+        if self._task or self._async_task:
+            call = replace(call, message=with_task_id(call.message))
         in_thread = partial(self._run_in_thread, task, call)
         if not (task.is_async or self._async_task):
             return await task.finish(await threads.run(attempt.tracked(in_thread)))
