@@ -16,9 +16,9 @@ from simulation.locks.scenarios import USES
 from simulation.queueing.sizes import QueuePlan
 from simulation.world import NetFaults, World
 
-WORKLOADS: Final = ("locks", "queues", "flow", "history", "tally")
-"""`flow` is the queue workload of those seeds that have fair and limited queues, and `history` of
-those that have histories and cancellations.
+WORKLOADS: Final = ("locks", "queues", "flow", "history", "tasks", "tally")
+"""`flow` is the queue workload of those seeds that have fair and limited queues, `history` of
+those that have histories and cancellations, and `tasks` of those that have task ids and results.
 """
 
 KINDS: Final = (
@@ -179,6 +179,8 @@ class Plan:
             return self.has_queues and self.queues.flow_control
         if workload == "history":
             return self.has_queues and self.queues.history
+        if workload == "tasks":
+            return self.has_queues and self.queues.tasks
         return workload in self.workloads
 
     @property

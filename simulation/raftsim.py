@@ -98,7 +98,9 @@ class Simulation:
             load = self.workloads[gid]
             assert isinstance(load, QueueWorkload)
             restored = partial(self.payload_files.check_restored, node, gid, machine)
-            return ObservedPartition(node, machine, self.witnesses[gid], load.promptness, restored)
+            return ObservedPartition(
+                node, machine, self.witnesses[gid], load.promptness, load.task_checks, restored
+            )
         kind = ObservedInPieces if isinstance(machine, PiecewiseMachine) else Observed
         return kind(node, machine, self.witnesses[gid])
 

@@ -100,7 +100,7 @@ class Observed:
 
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
         caused: list[list[Wake]] = []
-        watched = _Watched(commands, lambda: caused.append(list(self.inner.take_wakes())))
+        watched = _Watched(commands, lambda: caused.append(self._after_command()))
         results = self.inner.apply(index, log_ms, watched)
         assert len(caused) == len(results) == len(commands)
         caused[-1] += self.inner.take_wakes()  # wakes caused by the entry as a whole
@@ -113,6 +113,10 @@ class Observed:
         if index % STATE_EVERY == 0:
             self._witness.state(self._node, index, self._state(log_ms))
         return results
+
+    def _after_command(self) -> list[Wake]:
+        """Return the wakes of the command that has just been applied."""
+        return list(self.inner.take_wakes())
 
     def _comparable(self, result: Result) -> Result:
         """Return `result` in a form that must be equal on all replicas."""

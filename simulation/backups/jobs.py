@@ -8,10 +8,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dss.base.task_ids import ID_HEADER, KIND_HEADER, TaskKind
 from dss.server.core.metadata.commands import DeleteQueue, PutQueue, QueueEntry
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.queues.commands import (
-    Ack,
+    AckWithResults,
     Cancel,
     Delivered,
     Drop,
@@ -23,8 +24,11 @@ from dss.server.core.queues.commands import (
     Redrive,
     Reject,
     SendWithOptions,
+    Start,
+    TaskResult,
     TrimHistory,
 )
+from dss.server.core.queues.endings import SUCCEEDED, Ending
 from dss.server.services.queues.replicas.reconcile import configure
 from simulation.backups.cluster import PARTITIONS, Client
 
@@ -39,6 +43,18 @@ SETTINGS: Final = {
 }
 TARGETS: Final = tuple(SETTINGS)[1:]
 TEMPORARY: Final = "temporary"
+KIND: Final = TaskKind("worker", 3_600_000, "step")
+
+Step = tuple[int, int]
+"""A job and the number of one of its steps. Each step is a task."""
+
+
+def task_id(job: int, step: int) -> str:
+    return f"{job} {step}"
+
+
+def result_of(job: int, step: int) -> bytes:
+    return b"[%d, %d]" % (job, step)
 
 
 class Jobs:
@@ -50,6 +66,8 @@ class Jobs:
     Attributes:
         steps: the highest step of each job whose send has been acknowledged.
         ended: the (partition, sequence number) of the messages whose end has been acknowledged.
+        places: the queue and the partition of each step whose send has begun.
+        succeeded: the steps whose result has been acknowledged.
     """
 
     def __init__(
@@ -57,6 +75,8 @@ class Jobs:
     ) -> None:
         self.steps: dict[int, int] = {}
         self.ended: set[tuple[int, int]] = set()
+        self.places: dict[Step, tuple[str, int]] = {}
+        self.succeeded: set[Step] = set()
         self.counts: Counter[str] = Counter()
         self.is_running = True
         self._metadata = metadata
@@ -82,8 +102,10 @@ class Jobs:
         partitions = _partitions(entry)
         is_ordered = entry.settings.ordered
         partition = partitions[key % len(partitions)] if is_ordered else rng.choice(partitions)
+        self.places[job, step] = entry.name, partition
+        headers = {ID_HEADER: task_id(job, step), KIND_HEADER: KIND.header}
         item = MessageWithOptions(
-            Message(b"%d %d" % (job, step), key=str(key)),
+            Message(b"%d %d" % (job, step), headers=headers, key=str(key)),
             delay_ms=rng.choice([0, 0, 0, 100]),
             priority=0 if is_ordered else rng.choice([0, 0, 3]),
             dedup_id=f"{job} {step}",
@@ -96,7 +118,7 @@ class Jobs:
     def consume(self, queue: str, partition: int, *, may_fail: bool) -> Client:
         """Handle one batch."""
         status, batch = yield partition, Receive(queue, 4)
-        acks = []
+        done: dict[Step, tuple[int, int]] = {}
         for one in batch if status == 200 else ():
             receipt = (one.sequence, one.receipt_number)
             if may_fail and self._rng.random() < 0.1:
@@ -104,16 +126,25 @@ class Jobs:
                 yield partition, self._rng.choice([Nack, Reject])(queue, (receipt,))
                 continue
             job, step = map(int, self._body_of(partition, one).split())
+            if may_fail and step % 4 == 0:
+                yield partition, Start(queue, (receipt,), 1_000, at_most_once=True)
             sent = yield from self._send(job, step + 1)
             if may_fail and self._rng.random() < 0.1:
-                yield partition, Ack(queue, (receipt,))
+                yield from self._acknowledge(queue, partition, {(job, step): receipt})
                 yield from self._replace(job, step + 1, *sent)
             else:
-                acks.append(receipt)
-        if acks:
-            status, settled = yield partition, Ack(queue, tuple(acks))
-            if status == 200 and not settled.stale:
-                self.ended.update((partition, sequence) for sequence, _ in acks)
+                done[job, step] = receipt
+        if done:
+            yield from self._acknowledge(queue, partition, done)
+
+    def _acknowledge(self, queue: str, partition: int, done: dict[Step, tuple[int, int]]) -> Client:
+        receipts = tuple(done.values())
+        results = tuple(TaskResult(result_of(*step), KIND.result_ttl_ms) for step in done)
+        ack = AckWithResults(queue, receipts, ending=Ending(SUCCEEDED), results=results)
+        status, settled = yield partition, ack
+        if status == 200 and not settled.stale:
+            self.ended.update((partition, sequence) for sequence, _ in receipts)
+            self.succeeded.update(done)
 
     def _replace(self, job: int, step: int, queue: str, partition: int, sequence: int) -> Client:
         """Send a step's successor without receiving that step, and then cancel it."""

@@ -1,25 +1,35 @@
 """Takes backups of one seed's cluster, and lets the jobs continue from each of them."""
 
 import random
-from collections import Counter
-from collections.abc import Mapping, Set
+from collections import ChainMap, Counter
+from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any, Final
 
 from dss.base.errors import Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
+from dss.base.task_ids import task_key
 from dss.server.backup.archive import create_backup, read_part, verify
 from dss.server.backup.locations import Folder
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.backups import MARK_LOST
-from dss.server.core.queues.commands import Delivered, SendWithOptions, decode_payload
+from dss.server.core.queues.commands import (
+    Delivered,
+    Redrive,
+    SendWithOptions,
+    Start,
+    decode_payload,
+)
+from dss.server.core.queues.endings import SUCCEEDED
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.task_lookup import Found
 from dss.server.services.queues.replicas.reconcile import is_unknown, reconcile_commands
 from dss.server.storage.payloads import decode_file
 from simulation.backups.cluster import PARTITIONS, Client, Cluster
-from simulation.backups.jobs import SETTINGS, Jobs
+from simulation.backups.jobs import SETTINGS, TEMPORARY, Jobs, Step, result_of, task_id
 from simulation.backups.source import TTL_MS, Killed, SimSource
+from simulation.queueing.task_checks import find
 
 JOBS: Final = 16
 CONSUMERS: Final = 3
@@ -38,6 +48,7 @@ class Restored:
         self.machines: list[QueueMachine] = []
         self._files: list[Payloads] = []
         self._now_ms: list[int] = []
+        self._indexes: list[int] = []
         for part in manifest.parts:
             if part.group == META_GROUP:
                 self.metadata.restore(read_part(folder, part))
@@ -48,6 +59,7 @@ class Restored:
                 machine.reset_for_restore(part.log_ms, manifest.counter_max + 1)
                 self.machines.append(machine)
                 self._now_ms.append(part.log_ms)
+                self._indexes.append(part.index)
                 self._files.append({})
                 for file in part.payloads:
                     self._files[-1] |= decode_file(part.group, read_part(folder, file))[2]
@@ -77,6 +89,40 @@ class Restored:
         except StopIteration:
             return
 
+    def _find(self, step: Step, queue: str, partition: int) -> Found | None:
+        machine = self.machines[partition]
+        now_ms = machine.unix_clock.unix_ms(self._now_ms[partition])
+        payloads = ChainMap(machine.payloads.copy(), self._files[partition])
+        return find(machine, queue, task_key(task_id(*step)), now_ms, payloads)
+
+    def check_records(self, places: Mapping[Step, tuple[str, int]], succeeded: Set[Step]) -> int:
+        """Check that the results of `succeeded` are there, and that no step lacks its successor.
+
+        Return the number of results.
+        """
+        found = {step: self._find(step, *place) for step, place in places.items()}
+        results = 0
+        for (job, number), task in found.items():
+            if task is not None and task.outcome == SUCCEEDED:
+                results += 1
+                assert task.record is not None
+                assert task.record.result == result_of(job, number), task
+                assert found[job, number + 1], f"step {number} of job {job} has no successor"
+            elif (job, number) in succeeded and places[job, number][0] != TEMPORARY:
+                raise AssertionError(f"the result of step {number} of job {job} is lost: {task}")
+        return results
+
+    def check_at_most_once(self, logs: Sequence[_Log]) -> int:
+        """Check that no task that has started with that option waits. Return the lost ones."""
+        lost = 0
+        for machine, index, log in zip(self.machines, self._indexes, logs, strict=True):
+            for (name, sequence), started_index in log.started_once.items():
+                queue = machine.queue(name)
+                if queue is not None and started_index <= index:
+                    assert not queue.messages.get(sequence), f"task {sequence} would run twice"
+                    lost += queue.dead.get(sequence) is not None
+        return lost
+
     def check(self, reached: Mapping[int, int], ended: Set[tuple[int, int]]) -> None:
         """Check that no `ended` message is back, and that each job gets beyond its step."""
         for machine in self.machines:
@@ -97,16 +143,31 @@ class Restored:
             machine.check_invariants()
 
 
-class _Bodies:
-    """Learns each message's body from a partition's log. Implements `witness.EntryChecks`."""
+class _Log:
+    """Learns of the messages from a partition's log. Implements `witness.EntryChecks`.
+
+    Attributes:
+        bodies: the body of each sequence number.
+        started_once: the log index at which each (queue, sequence number) was started with
+            `at_most_once`, unless a redrive may have returned that message since.
+    """
 
     def __init__(self) -> None:
-        self.by_sequence: dict[int, bytes] = {}
+        self.bodies: dict[int, bytes] = {}
+        self.started_once: dict[tuple[str, int], int] = {}
 
     def applied(self, index: int, log_ms: int, steps: Any) -> None:
-        for command, (status, sent), _ in steps:
-            if isinstance(command, SendWithOptions) and status == 200:
-                self.by_sequence[sent.sequences[0]] = command.messages[0].message.body
+        for command, (status, body), _ in steps:
+            if status != 200:
+                continue
+            if isinstance(command, SendWithOptions):
+                self.bodies[body.sequences[0]] = command.messages[0].message.body
+            elif isinstance(command, Start) and not body.stale:
+                self.started_once[command.queue, command.deliveries[0][0]] = index
+            elif isinstance(command, Redrive) and body.count:
+                for name, sequence in list(self.started_once):
+                    if name == command.queue:
+                        del self.started_once[name, sequence]
 
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Do nothing."""
@@ -121,11 +182,11 @@ class Run:
     def __init__(self, seed: int, directory: Path) -> None:
         self._cluster = cluster = Cluster(seed)
         self._location = Folder(directory)
-        bodies = [_Bodies() for _ in range(PARTITIONS)]
-        for witness, rules in zip(cluster.witnesses.values(), bodies, strict=True):
+        self._logs = logs = [_Log() for _ in range(PARTITIONS)]
+        for witness, rules in zip(cluster.witnesses.values(), logs, strict=True):
             witness.rules = rules
         self._jobs = Jobs(
-            cluster.metadata, cluster.rng, lambda at, one: bodies[at].by_sequence[one.sequence]
+            cluster.metadata, cluster.rng, lambda at, one: logs[at].bodies[one.sequence]
         )
         self.counts = self._jobs.counts
 
@@ -164,6 +225,7 @@ class Run:
         """Take and check a backup. Return False if it has reported a failure, or was killed."""
         cluster, jobs = self._cluster, self._jobs
         accepted, ended, elections = list(jobs.steps), set(jobs.ended), cluster.elections
+        succeeded = set(jobs.succeeded)
         try:
             made = create_backup(self._location, "sim", SimSource(cluster, name, requests))
         except Killed:
@@ -175,7 +237,10 @@ class Run:
             self.counts["failed"] += 1
             return False
         reached = {job: jobs.steps[job] for job in accepted}
-        Restored(self._location.child(made.name)).check(reached, ended)
+        restored = Restored(self._location.child(made.name))
+        self.counts["results_restored"] += restored.check_records(jobs.places, succeeded)
+        self.counts["lost_at_most_once"] += restored.check_at_most_once(self._logs)
+        restored.check(reached, ended)
         self.counts["restored"] += 1
         self.counts["restored_after_failover"] += cluster.elections > elections
         self.counts["restored_with_files"] += any(part.payloads for part in made.parts)

@@ -128,6 +128,8 @@ class FlowModel:
         """The rank of each candidate key, in the order in which the keys got their ranks."""
         self.own: defaultdict[Key, KeyModel] = defaultdict(KeyModel)
         self.paused_until_ms = 0
+        self.holds: dict[int, int] = {}
+        """When the hold of each holder ends."""
         self.shares: ShareModel | None = None
         self.unindexed = range(0)
         self.refundable: set[int] = set()
@@ -164,7 +166,7 @@ class FlowModel:
     def controls_due_ms(self) -> list[int]:
         """Return when the timed pauses end, and the keys' own buckets need a log entry."""
         due_ms = [self.paused_until_ms or math.inf, *(own.due_ms for own in self.own.values())]
-        return [int(each) for each in due_ms if each < math.inf]
+        return [int(each) for each in (*due_ms, *self.holds.values()) if each < math.inf]
 
     def configure(self, is_home: bool, now_ms: int) -> None:
         """Apply the queue's current settings."""
@@ -263,6 +265,7 @@ class FlowModel:
     def admit_keys(self, now_ms: int, limit: int) -> int:
         """Admit up to `limit` keys that have a token again, and return how many have one."""
         self.paused_until_ms *= self.paused_until_ms > now_ms
+        self.holds = {holder: end_ms for holder, end_ms in self.holds.items() if end_ms > now_ms}
         own = [key for key in self.own if self.own[key].due_ms <= now_ms]
         admitted = sorted(own, key=lambda key: (self.own[key].due_ms, key_hash(key)))[:limit]
         for each in admitted:
@@ -317,7 +320,7 @@ class FlowModel:
         """Return the names of the limits that hold back a ready message with `key`."""
         settings = self._queue.settings
         if not settings.has_flow_control:
-            return ["timed_pause"] * bool(self.paused_until_ms)
+            return ["timed_pause"] * bool(self.paused_until_ms or self.holds)
         leases = self.leases()
         reached = {
             "partition": not self.is_home,
@@ -325,7 +328,7 @@ class FlowModel:
             "rate": self.bucket is not None and self.bucket.token_ms > now_ms,
             "key_max_in_flight": self._slots(key) <= leases[key],
             "key_rate": self._is_exhausted(key),
-            "timed_pause": self.paused_until_ms,
+            "timed_pause": self.paused_until_ms or self.holds,
             "key_paused": self.own[key].settings.paused,
             "key_timed_pause": self.own[key].until_ms,
             "indexing": self.unindexed,

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from dss.base.levels import SERVED_LEVEL_MIN
 from dss.server.core.machine import Machine
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.commands import (
@@ -33,11 +34,14 @@ from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receives import with_payload
 from dss.server.core.queues.records import CAUSES
 from simulation.plan import DRIFT_TOLERATED
-from simulation.queueing import flow_users, history_users, restore_users, users
+from simulation.queueing import flow_users, history_users, restore_users, task_users, users
 from simulation.queueing.life_cycles import check_all_messages
 from simulation.queueing.model import PartitionModel
 from simulation.queueing.promptness import Promptness
 from simulation.queueing.queue_model import ModelMessage, QueueModel, event_ms
+from simulation.queueing.task_checks import TaskChecks
+from simulation.queueing.task_model import PartitionTasks
+from simulation.queueing.task_reads import TaskReader
 from simulation.queueing.users import PLAIN, Result, User
 from simulation.simnode import WALL_ERROR_MS, SimNode
 from simulation.workload import Timer
@@ -61,6 +65,11 @@ class QueueWorkload:
         self.acknowledged = 0
         self.model = PartitionModel(sim.plan.queues.due_items_max, sim.plan.queues.sweep_items_max)
         self.model.partition = gid - sim.first_gid
+        self.model.level = SERVED_LEVEL_MIN
+        self.model.tasks = PartitionTasks(
+            sim.plan.queues.retention_ms, sim.plan.queues.tombstone_ms
+        )
+        self.task_checks = TaskChecks(self.model)
         self.promptness = Promptness(self.model)
         sim.payload_files.models[gid] = self.model
         self.counts = self.model.counts
@@ -80,7 +89,7 @@ class QueueWorkload:
         """The time at which each message's ack was confirmed, by sequence number."""
         self._cancelled: dict[int, float] = {}
         """The same for each message's latest cancellation."""
-        self._uses_history = False
+        self._uses_history = self._uses_tasks = False
         self._not_before: dict[bytes, float] = {}
         """The earliest time at which each delayed message may become visible, by body."""
         self.model.delay_ended = self._check_delay
@@ -114,6 +123,11 @@ class QueueWorkload:
         if self.sim.plan.queues.history:
             self._uses_history = True
             for user in history_users.everyone(self):
+                self._spawn(user)
+        if self.sim.plan.queues.tasks:
+            self._uses_tasks = True
+            TaskReader(self).start()
+            for user in task_users.everyone(self):
                 self._spawn(user)
 
     def start_light(self) -> None:
@@ -163,6 +177,7 @@ class QueueWorkload:
         """
         queues = self.model.queues.values()
         remain = any(one.messages or (one.dead and one.name in self.drops_dead) for one in queues)
+        remain = remain or (self._uses_tasks and self.model.tasks.are_expiring(self.model.unix_ms))
         if remain and not self._users:
             self._spawn(users.drainer(self))
         return not remain and not self._users
@@ -178,6 +193,7 @@ class QueueWorkload:
             assert isinstance(machine, QueueMachine)
             machine.check_invariants()
             check_all_messages(machine, model)
+            self.task_checks.check_all(machine)
             for queue in model.queues.values():
                 _compare(node, machine, queue)
         self.counts["dead_letters"] = sum(len(queue.dead) for queue in model.queues.values())
@@ -251,6 +267,8 @@ class QueueWorkload:
         if isinstance(step, msgspec.Struct):
             if self._uses_history:
                 step = history_users.with_history(self, step)
+            if self._uses_tasks:
+                step = task_users.with_tasks(self, step)
             self._request(self._pick_node(), step, lambda got: self._advance(user, got))
         else:
             self.sim.world.after(step, lambda: self._advance(user, None))

@@ -3,7 +3,8 @@
 The model sees each committed command once. It predicts which messages a receive gets, with their
 delivery and attempt counts; which receipts are stale; which messages are dead-lettered, and why;
 which sends are duplicates; and how each message ends. Each queue's state is in queue_model.py, its
-limits and fair order are in flow_model.py, and its history is in history_model.py.
+limits and fair order are in flow_model.py, and its history is in history_model.py. The records
+of ended tasks are in task_model.py.
 """
 
 import copy
@@ -13,15 +14,21 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.levels import FEATURE_LEVEL, TASK_RECORDS_LEVEL
+from dss.base.task_ids import RETRY_HEADER
 from dss.server.common.internal_limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result, Wake
 from dss.server.core.queues import endings
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
+    AckRangesWithResults,
     AckReceiptRanges,
+    AckWithResults,
     BulkResult,
     Cancel,
+    Cancelled,
+    CancelTasks,
     ChangeKey,
     Configure,
     Delivered,
@@ -30,6 +37,8 @@ from dss.server.core.queues.commands import (
     Expire,
     Extend,
     Fail,
+    HoldDeliveries,
+    Message,
     MessageWithOptions,
     Nack,
     Pause,
@@ -37,7 +46,9 @@ from dss.server.core.queues.commands import (
     Purge,
     Receive,
     Redrive,
+    RefuseResults,
     Reject,
+    RejectWithResults,
     Release,
     Restore,
     Restored,
@@ -52,13 +63,18 @@ from dss.server.core.queues.commands import (
     SentWithOptions,
     SetClock,
     Settled,
+    SetTombstones,
+    Start,
+    Started,
+    TaskResult,
     TrimHistory,
+    TrimRecords,
     Withdraw,
     Withdrawn,
     encode_payloads,
 )
 from dss.server.core.queues.endings import Ending
-from dss.server.core.queues.records import CAUSES
+from dss.server.core.queues.records import CAUSES, WORKER_LOST_REASON
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.restores import QUEUE_RESTORES_MAX
 from dss.server.core.queues.settlements import DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
@@ -71,6 +87,7 @@ from simulation.queueing.queue_model import (
     ttl_is_next,
 )
 from simulation.queueing.restore_users import UNIQUE_HASHES
+from simulation.queueing.task_model import ModelTask, PartitionTasks, QueueTasks, Wanted, task_of
 
 Settling = Ack | Nack | Fail | Reject | Release | Extend
 
@@ -85,10 +102,19 @@ class PartitionModel:
         self, due_items_max: int = DUE_ITEMS_MAX, sweep_items_max: int = SWEEP_ITEMS_MAX
     ) -> None:
         self.partition = 0
+        self.level = FEATURE_LEVEL
+        self.tasks = PartitionTasks()
+        self.taken_by_commands: list[int] = []
+        """The first replica's newest sequence number after each command of the current entry."""
+        self.new_pages: list[int] = []
+        self.just_recorded: list[tuple[QueueModel, Wanted]] = []
+        """The ids whose state the latest log entry has changed."""
         self._due_items_max = due_items_max
         self._sweep_items_max = sweep_items_max
         self.sent: dict[int, bytes] = {}
         """The encoded payload of every message that was ever stored, by sequence number."""
+        self.keys: dict[int, bytes] = {}
+        """The task key of every message that was sent with one."""
         self.counts: Counter[str] = Counter()
         self._dropped: list[int] = []
         """The incarnation of each `Drop`."""
@@ -125,9 +151,31 @@ class PartitionModel:
         self._must_skip_ids = True
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
-        """Do nothing: only the marks of backups differ between the levels that are served."""
+        self.level = level
+
+    @property
+    def has_records(self) -> bool:
+        return self.level >= TASK_RECORDS_LEVEL
+
+    @property
+    def unix_ms(self) -> int:
+        return self.clock.unix_ms(self.now_ms)
+
+    def skip_pages(self, through: int) -> None:
+        """Leave the sequence numbers up to `through` to new pages."""
+        self.new_pages += range(self._newest + 1, through + 1)
+        self._newest = max(self._newest, through)
+
+    def add_page(self, sequence: int, page: bytes) -> None:
+        self.counts["pages"] += 1
+        self.sent[sequence] = self.discarded[sequence] = page
+        self.tasks.stored[sequence] = self.tasks.expired_by_ms
 
     def exists(self, sequence: int) -> bool:
+        """Return True if a row or a record still needs the payload of a message or a page."""
+        return sequence in self.tasks.stored or self.has_row(sequence)
+
+    def has_row(self, sequence: int) -> bool:
         """Return True if the message is still in a queue, a dead letter, or in a history."""
         return sequence in self._kept or not (sequence in self.acked or sequence in self.discarded)
 
@@ -148,11 +196,15 @@ class PartitionModel:
         """Return the model of a new cluster that is restored from a backup of this moment."""
         new = PartitionModel(self._due_items_max, self._sweep_items_max)
         new.now_ms, new._wall_offset_ms = self.now_ms, self._wall_offset_ms
+        new.level, new.tasks = self.level, copy.copy(self.tasks)
+        new.tasks.stored = {}
         new._newest, new._token = max(self._newest, floor), floor
-        new.queues, new.clock = copy.deepcopy((self.queues, self.clock))
+        without_records = {id(queue.tasks): QueueTasks() for queue in self.queues.values()}
+        new.queues, new.clock = copy.deepcopy((self.queues, self.clock), without_records)
         for queue in new.queues.values():
             leased = [(at, one) for at, one in sorted(queue.messages.items()) if one.leased]
             receipts = tuple((at, one.secret or one.deliveries) for at, one in leased)
+            queue.flow.holds = {}
             new._settle(queue, Release(queue.name, receipts))
         return new
 
@@ -169,7 +221,8 @@ class PartitionModel:
     ) -> None:
         assert log_ms >= self.now_ms, f"log time goes back at {index}"
         self.now_ms = log_ms
-        self.just_ended = []
+        self.just_ended, self.just_recorded = [], []
+        self.tasks.is_trimmed = self.tasks.may_have_dropped = False
         self._expired_by_receives = self._indexed = 0
         self._fire_timers()
         keys_left = self._due_items_max
@@ -178,8 +231,9 @@ class PartitionModel:
         self.counts["keys_postponed"] += keys_left < 0
         for name in sorted(self.queues):
             self._index(self.queues[name])
-        for command, (status, body), _ in steps:
+        for position, (command, (status, body), _) in enumerate(steps):
             self.counts[type(command).__name__] += 1
+            self.tasks.is_trimmed = False
             if isinstance(command, Expire):
                 continue
             if isinstance(command, SetClock):
@@ -191,6 +245,12 @@ class PartitionModel:
                     self._wall_offset_ms = command.wall_ms - log_ms
                     if not self._newest:
                         self._newest = max(0, 500 * command.wall_ms)
+            elif isinstance(command, RefuseResults):
+                self.tasks.refuses_results = command.refuse
+            elif isinstance(command, TrimRecords):
+                self._trim_records(command, body)
+                if position < len(steps) - 1:  # A trim closes old pages at once.
+                    self.skip_pages(self.taken_by_commands[position])
             elif isinstance(command, Configure):
                 assert status == self._configure(command), f"{command}: {status}"
             elif isinstance(command, Drop):
@@ -255,7 +315,9 @@ class PartitionModel:
 
     def _expire_lease(self, queue: QueueModel, sequence: int) -> None:
         message = queue.messages[sequence]
-        if message.unstarted and message.lost_leases < LOST_LEASES_MAX:
+        message.expired_receipt = (message.secret or message.deliveries) * self.has_records
+        message.is_counted = not (message.unstarted and message.lost_leases < LOST_LEASES_MAX)
+        if not message.is_counted:
             self.counts["lost_leases"] += 1
             message.lost_leases += 1
             self._return(queue, sequence, 0)
@@ -282,13 +344,39 @@ class PartitionModel:
     def _discard(self, queue: QueueModel, sequence: int, ending: Ending) -> None:
         message = queue.take(sequence, self.now_ms)
         self.discarded[sequence] = message.body
+        self._record(queue, sequence, message, ending)
         self._end(queue, sequence, message, ending, self.clock.unix_ms(self.now_ms))
+
+    def _record(
+        self,
+        queue: QueueModel,
+        sequence: int,
+        message: ModelMessage,
+        ending: Ending,
+        result: TaskResult | None = None,
+    ) -> None:
+        """Expect a record of a message that has just left `queue`, or has become a dead letter."""
+        task, tasks = message.task, self.tasks
+        if task is not None and message.cancelled and task.key in queue.tasks.tombstones:
+            queue.tasks.tombstones[task.key] = self.now_ms + tasks.tombstone_ms
+        is_cancelled = ending.outcome in (endings.CANCELLED, endings.INTERRUPTED)
+        if not (self.has_records and (task or result or is_cancelled)):
+            return
+        self.counts[f"recorded_{endings.STATE_OF_OUTCOME[ending.outcome]}"] += 1
+        self.counts["results_refused"] += bool(result and tasks.refuses_results)
+        expected = tasks.ending(sequence, task, ending, result, self.unix_ms)
+        expected.attempts, expected.deliveries = message.failed, message.deliveries
+        # An alias follows its survivor's kind, so it guarantees nothing if there is none.
+        queue.tasks.add(expected, (sequence, *message.keys) if task else (sequence,))
+        self.just_recorded += [(queue, wanted) for wanted in (sequence, *message.keys)]
 
     def _end(
         self, queue: QueueModel, sequence: int, message: ModelMessage, ending: Ending, at_ms: int
     ) -> None:
         """Record the end of a message at Unix time `at_ms`. The caller has removed the message."""
         self._leave(queue, sequence, ending.outcome)
+        if message.aliases:
+            self.tasks.keep_for(0, self.unix_ms)
         if queue.settings.history_ms is None:
             self.counts["ended_with_history_off"] += bool(queue.history)
             return
@@ -310,18 +398,18 @@ class PartitionModel:
         )
 
     def _leave(self, queue: QueueModel, sequence: int, outcome: int, to: str = "") -> None:
-        queue.endings[sequence] = outcome, to
+        queue.endings[sequence] = None if sequence in self.keys else (outcome, to)
         self.just_ended.append((queue, sequence))
 
     def _start(self, queue: QueueModel, message: ModelMessage) -> None:
         """Record the start of a provisional lease. A quick attempt reports only its end."""
-        if message.unstarted and queue.settings.history_ms is not None:
+        if message.unstarted and (message.task or queue.settings.history_ms is not None):
             message.started_at_ms = self.clock.unix_ms(self.now_ms)
 
     def _return(self, queue: QueueModel, sequence: int, delay_ms: int) -> None:
         """End a lease without counting an attempt."""
         message = queue.messages[sequence]
-        message.leased, message.until_ms = False, 0
+        message.leased, message.until_ms, message.at_most_once = False, 0, False
         if message.cancelled:
             self.counts["cancelled_without_attempt"] += 1
             self._discard(queue, sequence, Ending(endings.CANCELLED))
@@ -346,6 +434,10 @@ class PartitionModel:
         if message.cancelled:
             self.counts[f"cancelled_when_{cause}"] += 1
             self._discard(queue, sequence, Ending(endings.CANCELLED, reason, report))
+            return
+        if message.at_most_once:
+            self.counts[f"at_most_once_{cause}"] += 1
+            self._dead_letter(queue, sequence, cause, reason, report)
             return
         if message.leased and message.dead_headers is None:
             # The simulation scales the limit on distinct failures down to that of a sweep.
@@ -377,14 +469,20 @@ class PartitionModel:
         cause: str,
         reason: str,
         report: FailureReport | None = None,
+        result: TaskResult | None = None,
     ) -> None:
         self.counts[f"dead_{cause}"] += 1
         message = queue.take(sequence, self.now_ms)
         if message.cancelled:  # The task has failed before its consumer could stop it.
             self.counts["rejected_after_cancel"] += 1
             self.rejected_after_cancel.add(sequence)
-        message.errors = (reason,)
         target = self.queues.get(queue.settings.dead_letter_queue or "")
+        if message.at_most_once and cause != "rejected":
+            target = None  # The consumers of a dead-letter queue would run the task again.
+            reason = reason or WORKER_LOST_REASON
+        message.errors = (reason,)
+        self._record(queue, sequence, message, Ending(endings.FAILED, reason), result)
+        message.leased = message.cancelled = False
         if target and target.settings.is_enforced and (limit := target.settings.max_bytes):
             held = [*target.messages.values(), *(letter.message for letter in target.dead.values())]
             if sum(each.size for each in held) >= limit:
@@ -398,6 +496,7 @@ class PartitionModel:
                 "dss-dead-reason": reason,
                 "dss-dead-tries": str(message.failed),
             }
+            message.aliases = ()  # They belong to the queue.
             self._reenqueue(target, sequence, message)
             self._leave(queue, sequence, endings.FAILED)
         else:
@@ -415,7 +514,11 @@ class PartitionModel:
             sent_ms=message.sent_ms,
             sent_at_ms=message.sent_at_ms,
             started_at_ms=message.started_at_ms,
+            task=message.task,
+            expired_receipt=message.expired_receipt,
+            is_counted=message.is_counted,
         )
+        new.aliases = message.aliases
         new.priority = 0 if queue.settings.ordered else message.priority
         queue.add(sequence, new, self.now_ms)
 
@@ -479,6 +582,7 @@ class PartitionModel:
     def _drop(self, name: str, incarnation: int) -> None:
         if name in self.queues and self.queues[name].incarnation <= incarnation:
             queue = self.queues.pop(name)
+            self.tasks.may_have_dropped = True
             self._kept.difference_update(queue.history)
             self.discarded |= {at: one.body for at, one in queue.messages.items()}
             self.discarded |= {at: one.message.body for at, one in queue.dead.items()}
@@ -523,8 +627,12 @@ class PartitionModel:
             [self.sent[self._newest]] = encode_payloads([sent])
             message = ModelMessage(sent.body, sent.key, priority=item.priority)
             message.sent_ms, message.errors = self.now_ms, (item.reason,)
+            message.headers = sent.headers
+            message.task = self._index_task(sent)
             letter = ModelDeadLetter(message, self.now_ms, CAUSES[item.cause], item.reason)
             queue.dead[self._newest] = letter
+            if message.task is not None:
+                queue.tasks.add_unrecorded(self._newest, message.task, self.unix_ms)
         else:
             priority = 0 if queue.settings.ordered else item.priority
             options = MessageWithOptions(sent, item.delay_ms, item.ttl_ms, priority)
@@ -545,6 +653,7 @@ class PartitionModel:
             headers=sent.headers,
             sent_ms=now_ms,
             sent_at_ms=self.clock.unix_ms(now_ms) if self.clock.offsets else 0,
+            task=self._index_task(sent),
         )
         if delay_ms and self.has_wall_clock:
             message.visible_at_ms = now_ms + self._wall_offset_ms + delay_ms
@@ -554,10 +663,63 @@ class PartitionModel:
         queue.add(self._newest, message, now_ms)
         return self._newest
 
+    def _index_task(self, sent: Message) -> ModelTask | None:
+        """Return the identity of the newest message. Below feature level 8, it gets none."""
+        task = task_of(sent.headers)
+        if task is None or not self.has_records:
+            self.counts["unindexed_tasks"] += task is not None
+            return None
+        self.keys[self._newest] = task.key
+        return task
+
+    def _arrive(self, queue: QueueModel, sequence: int) -> None:
+        """Cancel a retry that has a tombstone. Any other send of its id removes the tombstone."""
+        message = queue.messages[sequence]
+        if message.task is None:
+            return
+        key = message.task.key
+        self.just_recorded.append((queue, key))
+        if RETRY_HEADER not in (message.headers or {}):
+            self.counts["tombstones_removed"] += queue.tasks.tombstones.pop(key, 0) > self.now_ms
+        elif self._has_tombstone(queue, key):
+            self.counts["retries_cancelled"] += 1
+            self._discard(queue, sequence, Ending(endings.CANCELLED))
+        else:
+            self.counts["retries_accepted"] += 1
+
+    def _has_tombstone(self, queue: QueueModel, key: bytes) -> bool:
+        until_ms = queue.tasks.tombstones.get(key, 0)
+        is_running = any(one.cancelled and key in one.keys[:1] for one in queue.messages.values())
+        return until_ms > self.now_ms or (until_ms > 0 and is_running)
+
+    def _merge(self, queue: QueueModel, item: MessageWithOptions, survivor: int) -> None:
+        """Let the id of a send that was dropped lead to the surviving message."""
+        task = task_of(item.message.headers) if self.has_records else None
+        if task is None:
+            return
+        self.just_recorded.append((queue, task.key))
+        queue.tasks.survivors[task.key].append(survivor)
+        kept_until_ms = self.tasks.keep_for(task.kind.result_ttl_ms, self.unix_ms)
+        rows = queue.rows()
+        if survivor in rows and rows[survivor].task and rows[survivor].keys[0] == task.key:
+            return  # The sender has retried its own send.
+        for message in rows.values():  # Only the latest merge of an id counts.
+            message.aliases = tuple(key for key in message.aliases if key != task.key)
+        queue.tasks.forget_alias(task.key)
+        if survivor in rows:
+            self.counts["aliases_of_rows"] += 1
+            rows[survivor].aliases += (task.key,)
+        elif (ended := queue.tasks.endings.get(survivor)) and self.keys.get(survivor) != task.key:
+            self.counts["aliases_of_records"] += 1
+            alias = msgspec.structs.replace(ended[-1])
+            alias.kept_until_ms = min(alias.kept_until_ms, kept_until_ms)
+            alias.is_optional |= not task.kind.result_ttl_ms
+            queue.tasks.add(alias, (task.key,))
+
     def _send(self, queue: QueueModel, command: Send) -> Sent:
         first = self._newest + 1
         for message in command.messages:
-            self._add(queue, MessageWithOptions(message))
+            self._arrive(queue, self._add(queue, MessageWithOptions(message)))
         return Sent(first)
 
     def _send_with_options(self, queue: QueueModel, command: SendWithOptions) -> SentWithOptions:
@@ -565,16 +727,19 @@ class PartitionModel:
         for position, item in enumerate(command.messages):
             known = queue.ids.get(item.dedup_id or "")
             if known and known[1] > self.now_ms - queue.settings.dedup_window_ms:
+                self._merge(queue, item, known[0])
                 sequences.append(known[0])
                 duplicates.append(position)
                 continue
             unique_id = item.unique_id if isinstance(command, SendUnique) else None
             if unique_id and (waiting := self._find_waiting(queue, unique_id)):
+                self._merge(queue, item, waiting)
                 sequences.append(waiting)
                 duplicates.append(position)
             else:
                 sequences.append(self._add(queue, item))
                 queue.messages[sequences[-1]].unique_id = unique_id
+                self._arrive(queue, sequences[-1])
             if item.dedup_id is not None:
                 queue.ids[item.dedup_id] = (sequences[-1], self.now_ms)
         self.counts["duplicates"] += len(duplicates)
@@ -629,7 +794,8 @@ class PartitionModel:
             message.deliveries += 1
             message.secret = command.secret
             message.unstarted = command.provisional
-            message.final_delivery = message.draining = False
+            message.final_delivery = message.draining = message.at_most_once = False
+            message.expired_receipt = 0
             self._token += 1
             delivered.append(
                 Delivered(
@@ -656,30 +822,103 @@ class PartitionModel:
         A delivery is reported as stale if its lease has ended, it is listed twice, or its number is
         not the lease's secret. The delivery count is valid only for a lease that has no secret.
         """
-        stale = []
-        seen: dict[int, ModelMessage] = {}
+        current: dict[int, int] = {}
+        cancelled = []
         for position, (sequence, number) in enumerate(command.deliveries):
             message = queue.messages.get(sequence)
-            if message is None or not message.leased or sequence in seen:
-                stale.append(position)
+            if message is None or not message.leased or sequence in current:
                 continue
             if number != (message.secret or message.deliveries):
                 self.counts["guesses_refused"] += number == message.deliveries
-                stale.append(position)
                 continue
             self.counts["settled_with_secret"] += bool(message.secret)
-            seen[sequence] = message
-            if getattr(command, "unstarted", False):
+            current[sequence] = position
+            is_stopped = isinstance(command, Start) and command.before_start and message.cancelled
+            cancelled += [position] * is_stopped
+            if is_stopped or getattr(command, "unstarted", False):
                 for amount in queue.flow.refund(sequence, message.key, self.now_ms):
                     self.counts["full_refunds" if amount == 1 else "late_refunds"] += 1
-        for sequence, message in seen.items():
-            self._settle_one(queue, command, sequence, message)
-            queue.flow.rank(message.key)
+        stale = list(cancelled)
+        for position, (sequence, _) in enumerate(command.deliveries):
+            if current.get(sequence) == position:
+                message = queue.messages[sequence]
+                self._settle_one(queue, command, sequence, message, _result_at(command, position))
+                queue.flow.rank(message.key)
+            elif not self._settle_late(queue, command, position):
+                stale.append(position)
         self.counts["stale"] += len(stale)
+        if isinstance(command, Start):
+            return Started(tuple(sorted(stale)), tuple(cancelled))
         return Settled(tuple(stale))
 
+    def _expired(self, queue: QueueModel, sequence: int, number: int) -> QueueModel | None:
+        """Return the queue that has the message of an expired lease, unless it has been delivered
+        or redriven since.
+        """
+        holder, message = queue, queue.messages.get(sequence)
+        if sequence in queue.dead:
+            message = queue.dead[sequence].message
+        elif message is None and (
+            target := self.queues.get(queue.settings.dead_letter_queue or "")
+        ):
+            holder, message = target, target.messages.get(sequence)
+            if message and (message.dead_headers or {}).get("dss-dead-queue") != queue.name:
+                return None
+        return holder if message and number and message.expired_receipt == number else None
+
+    def _settle_late(self, queue: QueueModel, command: Settling, position: int) -> bool:
+        """Apply a command to a delivery whose lease has expired. Return False if it is stale."""
+        sequence, number = command.deliveries[position]
+        if (holder := self._expired(queue, sequence, number)) is None:
+            return False
+        result, letter = _result_at(command, position), holder.dead.get(sequence)
+        if isinstance(command, Reject) and letter and letter.message.at_most_once:
+            self.counts["late_rejects"] += 1
+            letter.message.expired_receipt, letter.message.errors = 0, (command.reason,)
+            holder.dead[sequence] = msgspec.structs.replace(
+                letter, cause="rejected", reason=command.reason, report=command.report
+            )
+            ending = Ending(endings.FAILED, command.reason)
+            self._record(queue, sequence, letter.message, ending, result)
+            return True
+        ending = getattr(command, "ending", None) or Ending()
+        if ending.outcome in (endings.ACKNOWLEDGED, endings.STARTED):
+            self.counts["late_refused"] += 1
+            return False
+        self.counts["late_acks_of_letters" if letter or holder is not queue else "late_acks"] += 1
+        message = (
+            holder.dead.pop(sequence).message if letter else holder.take(sequence, self.now_ms)
+        )
+        if holder is not queue:
+            message.failed = int((message.dead_headers or {})["dss-dead-tries"])
+            self._leave(queue, sequence, ending.outcome)
+        if self._is_attempt(command) and not message.is_counted:
+            message.failed += 1
+            message.started_at_ms = self.unix_ms
+        elif message.is_counted and not self._is_attempt(command):
+            message.failed = max(0, message.failed - 1)
+        if message.at_most_once:
+            message.errors = ("",)  # The worker was not lost after all.
+        self.acked[sequence] = message.body
+        self._record(queue, sequence, message, ending, result)
+        self._end(holder, sequence, message, ending, self.unix_ms)
+        return True
+
+    def _is_attempt(self, command: Settling) -> bool:
+        """Return False if an ack or a reject says that the task has not started."""
+        ending = getattr(command, "ending", None) or Ending()
+        is_skipped = (
+            getattr(command, "unstarted", False) or ending.outcome == endings.SKIPPED_EXPIRED
+        )
+        return not (is_skipped and self.has_records)
+
     def _settle_one(
-        self, queue: QueueModel, command: Settling, sequence: int, message: ModelMessage
+        self,
+        queue: QueueModel,
+        command: Settling,
+        sequence: int,
+        message: ModelMessage,
+        result: TaskResult | None,
     ) -> None:
         if isinstance(command, Ack):
             ending = command.ending or Ending()
@@ -687,12 +926,18 @@ class PartitionModel:
                 self._start(queue, message)
             self.counts["acked_after_cancel"] += message.cancelled
             self.acked[sequence] = queue.take(sequence, self.now_ms).body
-            message.failed += 1
+            message.failed += self._is_attempt(command)
+            self._record(queue, sequence, message, ending, result)
             self._end(queue, sequence, message, ending, self.clock.unix_ms(self.now_ms))
+        elif isinstance(command, Start) and command.before_start and message.cancelled:
+            self.counts["cancelled_before_start"] += 1
+            self._return(queue, sequence, 0)
         elif isinstance(command, Extend):
+            is_start = isinstance(command, Start)
+            message.at_most_once |= is_start and command.at_most_once
             message.until_ms = self.now_ms + command.visibility_ms
             message.draining |= command.draining
-            if (command.started or command.draining) and message.unstarted:
+            if (is_start or command.started or command.draining) and message.unstarted:
                 self._start(queue, message)
                 message.unstarted, message.final_delivery = False, command.final_delivery
         elif isinstance(command, Release):
@@ -700,7 +945,10 @@ class PartitionModel:
                 message.errors = (*message.errors[:1], "")
             message.interruptions *= not command.snoozed
             message.interruptions += command.interrupted
-            if command.interrupted and message.interruptions > INTERRUPTIONS_MAX:
+            may_rerun = command.snoozed or (command.unstarted and not command.interrupted)
+            if message.at_most_once and not may_rerun:
+                self._requeue(queue, sequence, "expired")
+            elif command.interrupted and message.interruptions > INTERRUPTIONS_MAX:
                 reason = "interrupted too many times"
                 self._requeue(queue, sequence, "nacked", command.delay_ms, reason)
             else:
@@ -708,8 +956,8 @@ class PartitionModel:
         elif isinstance(command, Reject):
             if not command.unstarted:
                 self._start(queue, message)
-            message.failed += 1
-            self._dead_letter(queue, sequence, "rejected", command.reason, command.report)
+            message.failed += self._is_attempt(command)
+            self._dead_letter(queue, sequence, "rejected", command.reason, command.report, result)
         else:
             self._start(queue, message)
             message.interruptions = 0
@@ -736,11 +984,52 @@ class PartitionModel:
             return Withdrawn(missing=(0,))
         if message.leased:
             message.cancelled |= command.leased
+            if command.leased and message.task is not None:
+                self._set_tombstones(queue, SetTombstones(queue.name, (message.task.key,)))
             return Withdrawn(leased=(0,))
         self.counts["cancelled_blocked" if queue.is_blocked(sequence) else "cancelled_waiting"] += 1
         self.counts["cancelled_unique"] += bool(message.unique_id and not message.deliveries)
         self._discard(queue, sequence, Ending(endings.CANCELLED))
         return Withdrawn()
+
+    def _cancel_tasks(self, queue: QueueModel, command: CancelTasks) -> Cancelled:
+        matches = [sequence for sequence in command.sequences if sequence in queue.messages]
+        for key in command.keys:
+            matches += sorted(
+                at for at, one in queue.messages.items() if one.task and one.task.key == key
+            )
+        ended, leased = [], []
+        for sequence in dict.fromkeys(matches):
+            message = queue.messages[sequence]
+            if self._cancel(queue, Cancel(queue.name, sequence, command.leased)).leased:
+                leased.append((sequence, message.deliveries))
+            else:
+                ended.append(sequence)
+        if command.leased:
+            self._set_tombstones(queue, SetTombstones(queue.name, command.keys))
+        return Cancelled(tuple(ended), tuple(leased))
+
+    def _set_tombstones(self, queue: QueueModel, command: SetTombstones) -> Settled:
+        for key in command.keys:
+            if command.remove:
+                queue.tasks.tombstones.pop(key, None)
+            else:
+                queue.tasks.tombstones[key] = self.now_ms + self.tasks.tombstone_ms
+        return Settled()
+
+    def _hold(self, queue: QueueModel, command: HoldDeliveries) -> Settled:
+        queue.flow.holds.pop(command.holder, None)
+        if command.duration_ms:
+            queue.flow.holds[command.holder] = self.now_ms + command.duration_ms
+        return Settled()
+
+    def _trim_records(self, command: TrimRecords, result: BulkResult) -> None:
+        """Allow the records to go that the command may drop. task_checks.py checks which have."""
+        for queue in self.queues.values():
+            queue.tasks.allow_trim(self.unix_ms, command.optional > 0)
+        self.counts["optional_trims"] += bool(command.optional and result.count)
+        self.tasks.may_have_dropped = True
+        self.tasks.is_trimmed = not result.more
 
     def _trim_history(self, queue: QueueModel, command: TrimHistory) -> BulkResult:
         self._kept.difference_update(queue.history)
@@ -805,8 +1094,13 @@ class PartitionModel:
                 origin = self.queues.get((message.dead_headers or {}).get("dss-dead-queue", ""))
                 if origin is not None and origin is not target and origin.flow.is_home:
                     self._leave(origin, sequence, endings.MOVED, target.name)
-                message.dead_headers = None
-            message.started_at_ms = 0
+                    self._record(origin, sequence, message, Ending(endings.MOVED))
+                self._record(queue, sequence, message, Ending(endings.MOVED))
+                message.dead_headers, message.aliases = None, ()
+            if message.task is not None:
+                target.tasks.tombstones.pop(message.task.key, None)
+                self.just_recorded.append((target, message.task.key))
+            message.started_at_ms = message.expired_receipt = 0
             self._reenqueue(target, sequence, message)
             self.counts["redriven"] += 1
         return BulkResult(len(redriven), result.more or taken != moved, result.until)
@@ -825,10 +1119,17 @@ class PartitionModel:
         letters, result = self._take_letters(queue, command)
         for sequence, letter in letters.items():
             self.discarded[sequence] = letter.message.body
+            if letter.message.aliases and (task := letter.message.task):
+                self.tasks.keep_for(task.kind.result_ttl_ms, self.unix_ms)
             died_at_ms = self.clock.unix_ms(letter.since_ms, sequence)
             self._end(queue, sequence, letter.message, Ending(endings.FAILED), died_at_ms)
             self.counts["kept_dead_letters"] += sequence in queue.history
         return result
+
+
+def _result_at(command: Settling, position: int) -> TaskResult | None:
+    results: Sequence[TaskResult | None] = getattr(command, "results", ())
+    return results[position] if position < len(results) else None
 
 
 _EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel, Any], Any]]] = {
@@ -836,6 +1137,11 @@ _EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel
     SendBodies: lambda model, queue, command: model._send(queue, command.expand()),
     AckRanges: lambda model, queue, command: model._settle(queue, command.expand()),
     AckReceiptRanges: lambda model, queue, command: model._settle(queue, command.expand()),
+    AckRangesWithResults: lambda model, queue, command: model._settle(queue, command.expand()),
+    CancelTasks: PartitionModel._cancel_tasks,
+    SetTombstones: PartitionModel._set_tombstones,
+    HoldDeliveries: PartitionModel._hold,
+    **dict.fromkeys((AckWithResults, RejectWithResults, Start), PartitionModel._settle),
     SendWithOptions: PartitionModel._send_with_options,
     SendUnique: PartitionModel._send_with_options,
     Restore: PartitionModel._restore,

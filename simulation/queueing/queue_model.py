@@ -9,6 +9,7 @@ from dss.server.core.queues.commands import QueueSettings
 from dss.server.core.queues.reports import FailureReport
 from simulation.queueing.flow_model import FlowModel
 from simulation.queueing.history_model import ModelEntry
+from simulation.queueing.task_model import ModelTask, QueueTasks
 
 
 class ModelMessage(msgspec.Struct):
@@ -28,6 +29,10 @@ class ModelMessage(msgspec.Struct):
         sent_ms, sent_at_ms: the log time of the send, and its Unix time if that was known then.
         cancelled: True if the message was cancelled during its current lease.
         started_at_ms, errors: see `ModelEntry`.
+        aliases: the keys of the sends that were merged into this message.
+        at_most_once: True if the current lease was started with that option.
+        expired_receipt: the number of the receipt with which an ack is accepted late, or 0.
+        is_counted: True if `failed` includes the attempt of that receipt.
     """
 
     body: bytes
@@ -54,6 +59,16 @@ class ModelMessage(msgspec.Struct):
     cancelled: bool = False
     started_at_ms: int = 0
     errors: tuple[str, ...] = ("",)
+    task: ModelTask | None = None
+    aliases: tuple[bytes, ...] = ()
+    at_most_once: bool = False
+    expired_receipt: int = 0
+    is_counted: bool = False
+
+    @property
+    def keys(self) -> tuple[bytes, ...]:
+        """The task keys that lead to this message."""
+        return (self.task.key, *self.aliases) if self.task else self.aliases
 
     @property
     def size(self) -> int:
@@ -84,8 +99,10 @@ class QueueModel:
         self.messages: dict[int, ModelMessage] = {}
         self.dead: dict[int, ModelDeadLetter] = {}
         self.history: dict[int, ModelEntry] = {}
-        self.endings: dict[int, tuple[int, str]] = {}
-        """How each message has last left the queue: the outcome, and the queue of a redrive."""
+        self.endings: dict[int, tuple[int, str] | None] = {}
+        """How each message has last left the queue: the outcome, and the queue of a redrive.
+        None for a message with a task id, which has a record instead.
+        """
         self.returned: set[int] = set()
         """The messages that have left the queue, and have entered it again."""
         self.ids: dict[str, tuple[int, int]] = {}
@@ -97,6 +114,7 @@ class QueueModel:
         key has several only if they were leased when the queue became ordered.
         """
         self.flow = FlowModel(self)
+        self.tasks = QueueTasks()
 
     def add(self, sequence: int, message: ModelMessage, now_ms: int) -> None:
         self.messages[sequence] = message
@@ -162,6 +180,10 @@ class QueueModel:
             _suspend_delay(self.messages[sequence])
             self.flow.rank(self.messages[sequence].key)
         return any(len(heads) > 1 for heads in self._key_heads.values())
+
+    def rows(self) -> dict[int, ModelMessage]:
+        """Return the messages and the dead letters."""
+        return self.messages | {at: letter.message for at, letter in self.dead.items()}
 
     def ready(self) -> dict[int, ModelMessage]:
         """Return the messages that wait only for a consumer or for a limit."""

@@ -10,15 +10,18 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.server.core.machine import Result, SnapshotData
+from dss.server.core.machine import Result, SnapshotData, Wake
 from dss.server.core.payloads import LivePayloads, PayloadBuffer
+from dss.server.core.queues import task_snapshots
 from dss.server.core.queues.commands import Delivered, Receive
 from dss.server.core.queues.fairness import FairKeys
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receives import with_payload
 from dss.server.core.queues.records import Record
 from simulation.queueing.life_cycles import check_life_cycles
 from simulation.queueing.promptness import Promptness
+from simulation.queueing.task_checks import TaskChecks
 from simulation.witness import ObservedInPieces, Witness
 
 BACKUP_EVERY: Final = 150
@@ -32,7 +35,7 @@ def _rows(records: Iterable[Record]) -> list[Record]:
     """
     rows = list(records)
     for row in rows:
-        row.failure_id = 0
+        row.failure_id = row.kind_number = 0
         if row.failure.headers == ():
             row.failure = msgspec.structs.replace(row.failure, headers=None)
     return rows
@@ -41,6 +44,10 @@ def _rows(records: Iterable[Record]) -> list[Record]:
 def _keys(fair: FairKeys) -> object:
     turns = fair.turns and list(fair.turns.save())
     return list(fair.order()), list(fair.overrides.save()), turns, len(fair.unindexed)
+
+
+def _sorted_queues(machine: QueueMachine) -> list[Queue]:
+    return [queue for _, queue in sorted(machine._queues.items())]
 
 
 def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
@@ -70,7 +77,8 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
         )
         for backup, mark in machine.marks.items()
     ]
-    return msgspec.msgpack.encode((head, clocks, drops, cancelling, marks, queues))
+    tasks = b"".join(task_snapshots.pieces(machine.records, _sorted_queues(machine)))
+    return msgspec.msgpack.encode((head, clocks, drops, cancelling, marks, queues, tasks))
 
 
 class ObservedPayloads(ObservedInPieces):
@@ -115,23 +123,33 @@ class ObservedPartition(ObservedPayloads):
         inner: QueueMachine,
         witness: Witness,
         promptness: Promptness,
+        task_checks: TaskChecks,
         restored: Callable[[bool], None],
     ) -> None:
         super().__init__(node, inner, witness)
         self._promptness = promptness
+        self._task_checks = task_checks
         self._model = promptness.model
         self._restored = restored
 
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
         is_first = index > self._witness.top
         self.inner.attaches_payloads = is_first or index % 2 == 0
+        self._model.taken_by_commands = []
         results = super().apply(index, log_ms, commands)
         self._promptness.check(index, self.inner)
         if is_first:
+            self._task_checks.check_first(index, self.inner)
             check_life_cycles(index, self.inner, self._model)
+        else:
+            self._task_checks.check_other(index, self.inner)
         if is_first and index % BACKUP_EVERY == 0:
             self._check_backup(log_ms)
         return results
+
+    def _after_command(self) -> list[Wake]:
+        self._model.taken_by_commands.append(self.inner._sequence)
+        return super()._after_command()
 
     def _check_backup(self, log_ms: int) -> None:
         """Restore a backup into a separate partition, and check what its limited queues deliver."""

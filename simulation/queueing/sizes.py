@@ -3,12 +3,13 @@
 import contextlib
 import random
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 from unittest import mock
 
 from dss.base.limits import MIB
 from dss.server.core.queues.endings import GENERATION_ENDINGS
 from dss.server.engine.payloads import PayloadManager
+from simulation.queueing.task_model import RETENTION_MS, TOMBSTONE_MS
 
 FILE_OVERHEAD_BYTES: Final = 64
 
@@ -45,6 +46,23 @@ class QueuePlan:
         self.history = rng.random() < 0.5
         """Whether the workload includes histories and cancellations."""
         self.recent_endings = rng.choice([16, GENERATION_ENDINGS])
+        self.tag_bits = rng.choice([0, 2, 16])
+        """With fewer bits, keys share fingerprints, and a lookup reads pages in vain."""
+        self.scanned_fingerprints_max = rng.choice([0, 512])
+        self.page_records = rng.choice([1, 3, 8])
+        self.record_page_bytes = rng.choice([300, 32_768])
+        self.group_pages = rng.choice([1, 2, 5])
+        self.page_age_ms = int(rng.uniform(100, 1_500))
+        self.tasks = rng.random() < 1 / 3
+        """Whether the workload includes task ids and results. Only then are the records scaled."""
+
+    @property
+    def retention_ms(self) -> int:
+        return 1_500 if self.tasks else RETENTION_MS
+
+    @property
+    def tombstone_ms(self) -> int:
+        return 500 if self.tasks else TOMBSTONE_MS
 
     def configure(self, payloads: PayloadManager) -> None:
         payloads.budget_bytes = self.budget_bytes
@@ -53,10 +71,27 @@ class QueuePlan:
         payloads.store.page_bytes = self.page_bytes
         payloads.reader.chunk_bytes = self.chunk_bytes
 
+    def _record_constants(self) -> dict[str, Any]:
+        values = {
+            "task_records.RETENTION_MS_MIN": self.retention_ms,
+            "task_tables.TOMBSTONE_MS": self.tombstone_ms,
+            "record_store.PAGE_RECORDS": self.page_records,
+            "record_store.PAGE_BYTES": self.record_page_bytes,
+            "record_store.PAGE_AGE_MS": self.page_age_ms,
+            "record_store.RETENTION_CLASSES_MS": (0, 1_500, 3_000),
+            "page_groups.GROUP_PAGES": self.group_pages,
+            "page_groups.SCANNED_FINGERPRINTS_MAX": self.scanned_fingerprints_max,
+            "page_groups.BUCKET_BITS": 2,
+            "page_groups.TAG_BITS": self.tag_bits,
+            "retention.TRIM_PAGES_MAX": self.sweep_items_max,
+            "retention.SWEEP_ITEMS_MAX": self.sweep_items_max,
+        }
+        return {f"dss.server.core.queues.{name}": value for name, value in values.items()}
+
     @contextlib.contextmanager
     def constants(self) -> Iterator[None]:
         """Replace the product's constants for the duration of a run."""
-        values = {
+        values: dict[str, Any] = {
             "dss.server.engine.payload_reader.PAYLOAD_CACHE_BYTES": self.cache_bytes,
             "dss.server.engine.payloads.PAYLOAD_SCRUB_EVERY_MS": 5_000,
             "dss.server.common.internal_limits.SNAPSHOT_KEEP_MS": 10_000,
@@ -80,6 +115,7 @@ class QueuePlan:
             "dss.server.engine.snapshot_installer.BACKOFF_MS": (0, 200, 400, 1_000),
             "dss.server.engine.payload_files.FILE_OVERHEAD_BYTES": FILE_OVERHEAD_BYTES,
         }
+        values |= self._record_constants() if self.tasks else {}
         with contextlib.ExitStack() as stack:
             for name, value in values.items():
                 stack.enter_context(mock.patch(name, value))

@@ -35,6 +35,7 @@ from dss.server.core.queues.commands import (
     SendBodies,
     SendWithOptions,
     TrimHistory,
+    TrimRecords,
     Withdraw,
 )
 from dss.server.core.queues.receipts import SECRET_MIN
@@ -371,6 +372,11 @@ def timer_starter(load: QueueWorkload, duration_ms: int) -> User:
 
 def drainer(load: QueueWorkload) -> User:
     """Lift all pauses and limits, drain every queue, and drop some dead letters and histories."""
+    for _ in range(20):
+        if load.sim.plan.queues.tasks and load.model.tasks.are_expiring(load.model.unix_ms):
+            _, body = yield TrimRecords()
+            if not getattr(body, "more", False):
+                break
     for name, queue in list(load.model.queues.items()):
         settings = msgspec.structs.replace(
             queue.settings, paused=False, max_in_flight=None, rate=None, key_max_in_flight=None,

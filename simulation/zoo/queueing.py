@@ -26,8 +26,8 @@ def after_restore(
     """Return a patch that applies `damage` to each queue of a restored snapshot."""
     original = QueueMachine._load
 
-    def broken(self: QueueMachine, data: bytes) -> None:
-        original(self, data)
+    def broken(self: QueueMachine, *arguments: Any) -> None:
+        original(self, *arguments)
         for queue in self._queues.values():
             damage(self, queue)
 
@@ -282,8 +282,8 @@ def delivery_token_lost_in_a_snapshot() -> Iterator[None]:
     """
     original = QueueMachine._load
 
-    def broken(self: QueueMachine, data: bytes) -> None:
-        original(self, data)
+    def broken(self: QueueMachine, *arguments: Any) -> None:
+        original(self, *arguments)
         self._token = 0
 
     with mock.patch.object(QueueMachine, "_load", broken):

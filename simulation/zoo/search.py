@@ -15,6 +15,7 @@ from typing import Final
 from simulation.moving.world import Moving
 from simulation.old_data import OldData
 from simulation.plan import seeds_with
+from simulation.queueing.direct import TaskRun
 from simulation.raftsim import Simulation
 from simulation.zoo import (
     consensus,
@@ -27,6 +28,7 @@ from simulation.zoo import (
     old_data,
     payloads,
     queueing,
+    tasks,
     timers,
 )
 
@@ -48,6 +50,8 @@ ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
         *queueing.BUGS,
         *flow_control.BUGS,
         *history.BUGS,
+        *tasks.BUGS,
+        *tasks.ENGINE_BUGS,
         *payloads.BUGS,
         *moving.BUGS,
         *old_data.BUGS,
@@ -61,6 +65,7 @@ SHOWS_IN: Final = {
     **{bug.__name__: "queues" for bug in (*queueing.BUGS, *payloads.BUGS, *timers.QUEUE_BUGS)},
     **{bug.__name__: "flow" for bug in flow_control.BUGS},
     **{bug.__name__: "history" for bug in history.BUGS},
+    **{bug.__name__: "tasks" for bug in tasks.ENGINE_BUGS},
 }
 """For bugs that only one workload can detect, the name of that workload."""
 
@@ -78,7 +83,9 @@ def record_seed(bug: str, seed: int) -> None:
     draft.replace(SEEDS_FILE)
 
 
-def world_of(bug: str) -> type[Moving | Simulation]:
+def world_of(bug: str) -> type[Moving | Simulation | TaskRun]:
+    if ZOO[bug] in tasks.BUGS:
+        return TaskRun
     if ZOO[bug] in old_data.BUGS:
         return OldData
     return Moving if ZOO[bug] in moving.BUGS else Simulation
