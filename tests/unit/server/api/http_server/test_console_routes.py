@@ -1,9 +1,11 @@
 """The console's static files, and the forwarding of its requests."""
 
 import asyncio
+import re
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager
 from hashlib import sha256
+from importlib.resources import files
 from types import SimpleNamespace
 
 import aiohttp
@@ -11,6 +13,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
+from dss.base.task_states import TaskState
 from dss.server.api.common.auth import Guard
 from dss.server.api.http_server import console_proxy
 from dss.server.api.http_server.app import build_app, serve
@@ -171,3 +174,9 @@ def test_read_that_no_member_serves__fails_with_the_reason_of_the_running_member
             )
 
     run(scenario())
+
+
+def test_console__has_a_word_for_each_task_state():
+    script = (files("dss.server") / "console/js/tasks/rows.js").read_text()
+    table = script.partition("export const STATES = {")[2].partition("};")[0]
+    assert re.findall(r"(\w+): \[", table) == list(TaskState)
