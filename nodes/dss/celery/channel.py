@@ -391,10 +391,10 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 return
             self._has_delivered = True
             callback(message)
-            if not (message.is_guarded or message.acknowledged or _is_revoked(delivery)):
-                # The task has its own strategy, which may bypass the pool.
-                if not message.try_start():
-                    message.start(final_delivery=False)
+            if message.is_guarded or message.acknowledged or _is_revoked(delivery):
+                return
+            if not message.try_start():  # The task has its own strategy, which may bypass the pool.
+                message.start(final_delivery=False)
 
         self._has_delivered = False
         consumer_tag = consumer_tag or uuid4().hex
