@@ -503,6 +503,60 @@ def optional_fields_of_a_queue_snapshot(log: Log) -> None:
         log.wait(100)
 
 
+def task(task_id: str, kind: str = "worker 0 resize", **headers: str) -> dict[str, Any]:
+    return {"body": b"body", "headers": {"dss-task-id": task_id, "dss-task": kind, **headers}}
+
+
+@case("queues", since=7, levels_behind=1)
+def task_ids_across_an_upgrade(log: Log) -> None:
+    configure(log, history_ms=60_000, visibility_ms=500)
+    report = {"traceback": "line 1", "exception": "builtins.ValueError"}
+    for number in range(2):
+        set_clock(log)
+        messages = [
+            {"message": task(f"task-{number}-{at}"), "dedup_id": f"{number}-{min(at, 4)}"}
+            for at in range(6)
+        ]
+        log.do("send_planned", queue="jobs", incarnation=1, messages=messages)
+        skipped, rejected, failed, stalled, cancelled = receive(log, 5, secret=2**62)
+        log.do("ack", queue="jobs", deliveries=[skipped], unstarted=True)
+        log.do("reject", queue="jobs", deliveries=[rejected], unstarted=True)
+        log.forward("fail", queue="jobs", deliveries=[failed], delay_ms=60_000, report=report)
+        log.do("cancel", queue="jobs", sequence=cancelled[0], leased=True)
+        log.snapshot()
+        log.wait(500)
+        log.do("ack", queue="jobs", deliveries=[stalled], ending={"outcome": 1})
+        dead = {"message": task(f"dead-{number}"), "position": 1, "dead": True}
+        dead["aliases"] = [bytes([number]) * 16]
+        log.forward("restore", queue="jobs", incarnation=1, id=str(number), messages=[dead])
+        log.do("purge", queue="jobs")
+        log.upgrade()
+
+
+@case("queues", since=8, PAGE_RECORDS=3, GROUP_PAGES=2, SCANNED_FINGERPRINTS_MAX=4)
+def ended_records(log: Log) -> None:
+    configure(log, visibility_ms=500)
+    set_clock(log)
+    messages = [task(f"task-{at}", "django 3600000 report") for at in range(12)]
+    log.do("send", queue="jobs", incarnation=1, messages=messages)
+    lost, marked, failed, refused, *others = receive(log, 12, provisional=True)
+    log.do("start", queue="jobs", deliveries=[lost], visibility_ms=500, at_most_once=True)
+    log.do("cancel_tasks", queue="jobs", sequences=[marked[0]], keys=[bytes(16)])
+    log.do("start", queue="jobs", deliveries=[marked], visibility_ms=500, before_start=True)
+    log.do("send", queue="jobs", incarnation=1, messages=[task("task-1", **{"dss-retry": "1"})])
+    result = (b"42", 3_600_000, "")
+    log.do("reject_results", queue="jobs", deliveries=[failed], results=[result])
+    log.do("ack_results", queue="jobs", deliveries=others[::-1], results=[result] * 7)
+    log.do("refuse_results", refuse=True)
+    log.do("ack_ranges_results", queue="jobs", ranges=[(refused[0], 1, 1)], results=[result])
+    log.do("hold_deliveries", queue="jobs", holder=1, duration_ms=500)
+    log.snapshot()
+    for duration_ms in (500, 600_000, 3_600_000):
+        log.wait(duration_ms)
+        log.do("trim_records", optional=1)
+        log.snapshot()
+
+
 @case("queues", levels_behind=ALL_LEVELS)
 def random_messages_through_every_level(log: Log) -> None:
     rng = Random(1)  # noqa: S311

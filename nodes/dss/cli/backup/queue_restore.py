@@ -22,7 +22,12 @@ from dss.cli.common.output import Output
 from dss.cli.common.progress import progress_printer
 from dss.server.backup.saved_queue import SavedQueue
 from dss.server.core.queues.commands import QueueSettings
-from dss.server.services.queues.admin.restore import RestoreStatus, SavedEntry, SavedMessage
+from dss.server.services.queues.admin.restore import (
+    RestoreStatus,
+    SavedEntry,
+    SavedMessage,
+    SavedRecord,
+)
 from dss.server.storage.manifest import digest
 
 BATCH_BYTES: Final = BODY_BYTES_MAX // 2
@@ -44,6 +49,7 @@ def restore(args: argparse.Namespace) -> int:
     _check_empty(name, target.status(), args)
     large = LargeMessages(saved, name)
     total, dead, history = _verify(saved, large, require_complete=args.require_complete)
+    records = sum(1 for _ in _with_progress(saved.records(0), "task records verified"))
     status = target.create(saved.entry.settings)
     _check_empty(name, status, args)
     settings = target.settings()
@@ -60,12 +66,16 @@ def restore(args: argparse.Namespace) -> int:
         if saved.key_settings and settings.fair and (args.again or not status.position):
             target.add_key_settings(saved.key_settings)  # First, so that a paused key runs nothing.
         added, history_added = _send(saved, large, target, status, settings.history_ms, args.again)
+        records_added = (
+            _send_records(saved, target, status, total + history, args.again) if records else 0
+        )
     except CliError as error:
         advice = "To resume, run the command again" + (" without --again" if args.again else "")
         message = f"the restore of {name!r} is incomplete: {error}. {advice}"
         raise CliError(message, error.exit_code, error.code) from error
     counts = {"messages": total - dead, "dead": dead, "added": added, "skipped": total - added}
     counts |= {"history": history, "history_added": history_added}
+    counts |= {"records": records, "records_added": records_added}
     lines = [
         f"in {backup}: messages {total - dead:,}, dead letters {dead:,}",
         f"restored {added:,} into {name}",
@@ -76,6 +86,10 @@ def restore(args: argparse.Namespace) -> int:
         lines.append(f"history: restored {history_added:,} of {history:,} entries")
     if history_added < history and settings.history_ms is not None:
         lines.append("The queue still has the others, got them earlier, or keeps none that old")
+    if records:
+        lines.append(f"outcomes and results: restored {records_added:,} of {records:,} records")
+    if records_added < records:
+        lines.append("The others have expired, or the queue still has them or got them earlier")
     if status.position and not args.again:
         lines.append("To repeat what an earlier run has restored, add --again")
     summary = {"queue": name, "backup": backup, **counts, "different_settings": different}
@@ -189,8 +203,26 @@ def _send(
     return added, history_added
 
 
-def _batches(
-    items: Iterable[SavedMessage], encode: Callable[[SavedMessage], msgspec.Raw | None]
+def _send_records(
+    saved: SavedQueue, target: TargetQueue, status: RestoreStatus, after: int, again: bool
+) -> int:
+    """Send the ended records, whose positions are above `after`. Return how many were added."""
+    rounds, reached = divmod(status.position, ROUND_POSITIONS)
+    is_original = (target.name, status.incarnation) == (saved.entry.name, saved.entry.incarnation)
+    if is_original or rounds or (again and reached):
+        return 0  # The queue has the records already.
+
+    def encode(one: SavedRecord) -> msgspec.Raw | None:
+        is_done = one.item.position <= reached - BATCH_ITEMS_MAX
+        return None if is_done else msgspec.Raw(msgspec.msgpack.encode(one))
+
+    batches = _batches(_with_progress(saved.records(after), "task records restored"), encode)
+    results = (target.add_records(status.incarnation, batch.messages) for batch in batches)
+    return sum(result.records_added for result in results)
+
+
+def _batches[Item: SavedMessage | SavedRecord](
+    items: Iterable[Item], encode: Callable[[Item], msgspec.Raw | None]
 ) -> Iterator[_Batch]:
     """Group the items, except those for which `encode` returns None.
 

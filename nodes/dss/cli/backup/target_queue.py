@@ -62,6 +62,10 @@ class TargetQueue:
         fields = {"messages": messages} | ({"history": history} if history else {})
         return self._retry(partial(self._post, incarnation=incarnation, **fields))
 
+    def add_records(self, incarnation: int, records: Sequence[msgspec.Raw]) -> RestoreStatus:
+        """Store a batch of encoded `SavedRecord`s."""
+        return self._retry(partial(self._post, incarnation=incarnation, records=records))
+
     def add_chunk(self, chunk: SavedValue) -> None:
         """Store a part of a large message in the cache, unless its key exists."""
         ttl_ms = chunk.ttl_ms and max(chunk.ttl_ms, CACHE_TTL_MS_MIN)

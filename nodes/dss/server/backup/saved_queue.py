@@ -1,9 +1,10 @@
 """Reads one queue from a backup, with one partition's index and one payload file in memory."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from difflib import get_close_matches
+from functools import partial
 from heapq import merge
-from itertools import count
+from itertools import count, islice
 from operator import attrgetter
 from typing import Final
 
@@ -13,29 +14,35 @@ from msgspec.structs import asdict, replace
 from dss.base.errors import ConfigProblem, CorruptData, NotFound
 from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
+from dss.base.limits import BATCH_ITEMS_MAX
 from dss.server.backup.archive import read_manifest, read_part
 from dss.server.backup.locations import Location
+from dss.server.backup.saved_records import ended_records
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.commands import (
     KeySettings,
     RestoredEntry,
     RestoredMessage,
+    RestoredRecord,
     decode_payload,
 )
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.records import (
     DEAD,
     DELAYED,
     ENDED,
+    EXPIRED,
     LEASED,
     PROVISIONAL,
+    WORKER_LOST_REASON,
     Record,
     with_dead_headers,
 )
 from dss.server.core.queues.unix_clock import UnixClock
 from dss.server.core.restoring import loaded
-from dss.server.services.queues.admin.restore import SavedEntry, SavedMessage
+from dss.server.services.queues.admin.restore import SavedEntry, SavedMessage, SavedRecord
 from dss.server.storage.manifest import Part
 from dss.server.storage.payloads import decode_file
 
@@ -74,44 +81,77 @@ class SavedQueue:
         """The settings of single keys, which are known after an iteration."""
 
     def __iter__(self) -> Iterator[SavedMessage]:
-        positions = count(1)
-        for part in self.manifest.parts:
-            if part.group >= FIRST_PARTITION_GROUP:
-                try:
-                    yield from self._read_partition(part, positions)
-                except (msgspec.MsgspecError, ValueError) as error:
-                    where = f"{self.folder.address}/{part.file}"
-                    raise CorruptData(f"{where}: {error}: use another backup") from error
+        return self._read_partitions(partial(self._messages, positions=count(1)))
 
-    def _read_partition(self, part: Part, positions: Iterator[int]) -> Iterator[SavedMessage]:
-        with loaded(part.group, read_part(self.folder, part)) as machine:
-            assert isinstance(machine, QueueMachine)
-            queue = machine.queue(self.entry.name)
-            if queue is None or queue.incarnation != self.entry.incarnation:
-                return
-            if (fair := queue.messages.fair) is not None:
-                overrides = map(fair.overrides.__getitem__, fair.overrides.configured)
-                self.key_settings |= {one.name: one.settings for one in overrides}
-            hashes = dict(queue.unique_ids.save())
-            file: Payloads = {}
-            # Dead letters keep their place among the messages, to which a redrive returns them.
-            rows = merge(*(index.records() for index in queue.indexes), key=attrgetter("sequence"))
-            for row in rows:
-                if row.state == LEASED and row.outcome:
-                    _end_cancelled(row, part.log_ms, machine.unix_clock)
-                if row.state == ENDED and self.entry.settings.history_ms is None:
-                    continue
-                [payload] = machine.payloads.get((row.sequence,))
-                if payload is None:
-                    if row.sequence not in file:
-                        file.clear()
-                        file = self._read_file(part, row.sequence)
-                    payload = file[row.sequence]
-                item = _item(row, payload, part.log_ms, next(positions), hashes.get(row.sequence))
-                if row.state == ENDED:
-                    yield SavedEntry(_entry(row, item), machine.partition, 0)
-                else:
-                    yield SavedMessage(item, machine.partition, row.visible_at_ms)
+    def records(self, after: int) -> Iterator[SavedRecord]:
+        """Yield the ended records, always in the same order, with positions above `after`."""
+        return self._read_partitions(partial(self._records, positions=count(after + 1)))
+
+    def _read_partitions[Item](
+        self, read: Callable[[Part, QueueMachine, Queue], Iterator[Item]]
+    ) -> Iterator[Item]:
+        for part in self.manifest.parts:
+            if part.group < FIRST_PARTITION_GROUP:
+                continue
+            try:
+                with loaded(part.group, read_part(self.folder, part)) as machine:
+                    assert isinstance(machine, QueueMachine)
+                    queue = machine.queue(self.entry.name)
+                    if queue is not None and queue.incarnation == self.entry.incarnation:
+                        yield from read(part, machine, queue)
+            except (msgspec.MsgspecError, ValueError) as error:
+                where = f"{self.folder.address}/{part.file}"
+                raise CorruptData(f"{where}: {error}: use another backup") from error
+
+    def _records(
+        self, part: Part, machine: QueueMachine, queue: Queue, positions: Iterator[int]
+    ) -> Iterator[SavedRecord]:
+        # A kept payload is often in an earlier file than its record's page.
+        read_page, read_message = self._reader(part, machine), self._reader(part, machine)
+        for record in ended_records(machine, queue, part.log_ms, read_page):
+            message = (
+                decode_payload(read_message(record.sequence)) if record.payload_bytes else None
+            )
+            yield SavedRecord(RestoredRecord(record, next(positions), message), machine.partition)
+
+    def _reader(self, part: Part, machine: QueueMachine) -> Callable[[int], bytes]:
+        """Return a function that reads a partition's payloads, and keeps one file in memory."""
+        file: Payloads = {}
+
+        def read(sequence: int) -> bytes:
+            [payload] = machine.payloads.get((sequence,))
+            if payload is None and sequence not in file:
+                file.clear()
+                file.update(self._read_file(part, sequence))
+            return payload or file[sequence]
+
+        return read
+
+    def _messages(
+        self, part: Part, machine: QueueMachine, queue: Queue, positions: Iterator[int]
+    ) -> Iterator[SavedMessage]:
+        if (fair := queue.messages.fair) is not None:
+            overrides = map(fair.overrides.__getitem__, fair.overrides.configured)
+            self.key_settings |= {one.name: one.settings for one in overrides}
+        hashes = dict(queue.unique_ids.save())
+        read = self._reader(part, machine)
+        # Dead letters keep their place among the messages, to which a redrive returns them.
+        rows = merge(*(index.records() for index in queue.indexes), key=attrgetter("sequence"))
+        for row in rows:
+            if row.state == LEASED and row.outcome:
+                _end_cancelled(row, part.log_ms, machine.unix_clock)
+            elif row.must_not_rerun:
+                _end_lost(row)
+            if row.state == ENDED and self.entry.settings.history_ms is None:
+                continue
+            payload = read(row.sequence)
+            item = _item(row, payload, part.log_ms, next(positions), hashes.get(row.sequence))
+            aliases = islice(queue.tasks.merged.get(row.sequence, ()), BATCH_ITEMS_MAX)
+            item = replace(item, aliases=tuple(aliases))
+            if row.state == ENDED:
+                yield SavedEntry(_entry(row, item), machine.partition, 0)
+            else:
+                yield SavedMessage(item, machine.partition, row.visible_at_ms)
 
     def _read_file(self, part: Part, sequence: int) -> Payloads:
         """Return the payloads of the file that holds a message."""
@@ -131,6 +171,12 @@ def _end_cancelled(row: Record, log_ms: int, clock: UnixClock) -> None:
     row.due_ms = clock.unix_ms(log_ms)
     if row.lease_kind == PROVISIONAL:
         row.discount_tries(1)
+
+
+def _end_lost(row: Record) -> None:
+    """Turn a lease with `at_most_once` into a dead letter, because its task has started."""
+    row.state = DEAD
+    row.failure = replace(row.failure, cause=EXPIRED, reason=WORKER_LOST_REASON, report=None)
 
 
 def _entry(row: Record, item: RestoredMessage) -> RestoredEntry:

@@ -44,6 +44,6 @@ ROUTES: Final = (
         id="restore_queue", method="POST", path=f"{QUEUE_PATH}/restore",
         handler=_restore, permission=ADMIN_ONLY,  # A restore ignores the queue's size limits.
         request=bytes, response=RestoreStatus, errors=WRITE_ERRORS,
-        summary="Add a backup's messages, dead letters and history to a queue",
+        summary="Add a backup's messages, dead letters, history and results to a queue",
     ),
 )  # fmt: skip

@@ -37,7 +37,7 @@ from dss.server.core.queues.record_store import (
 from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Failure, Record
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
-from dss.server.core.queues.task_records import ALIAS, KEY_HALVES, TaskRecord
+from dss.server.core.queues.task_records import KEY_HALVES
 from dss.server.core.queues.task_tables import TaskTables
 from dss.server.core.queues.timers import NEVER_MS, Timers
 from dss.server.core.queues.unix_clock import UnixClock
@@ -456,12 +456,8 @@ class Partition:
     ) -> None:
         """Store the alias from a merged send's key to a message that has ended."""
         now_ms = self.unix_clock.unix_ms(self._log_ms)
-        high, low = KEY_HALVES.unpack(key)
-        record = TaskRecord(
-            high, low, sequence, "alias", ALIAS, expires_at_ms, 0, 0, "", 0, 0, now_ms, 0, now_ms,
-            survivor=survivor,
-        )  # fmt: skip
-        # An alias that outlives the shortest retention leads to a result, so it is not optional.
+        record = task_records.alias_record(key, sequence, survivor, now_ms, expires_at_ms)
+        # An alias that may lead to a result must not be dropped early.
         keep_ms = expires_at_ms - now_ms
         is_optional = keep_ms <= task_records.RETENTION_MS_MIN and not self.has_results(queue.name)
         self.records.add(

@@ -18,6 +18,7 @@ from dss.server.core.queues.commands import (
     MessageWithOptions,
     Purge,
     Restore,
+    RestoreRecords,
     Send,
     SendBodies,
     SendUnique,
@@ -272,7 +273,9 @@ class Sends(Partition):
             if headers is not None:
                 queue.messages.set_failure(sequence, Failure(headers=headers))
 
-    def _wrong_incarnation(self, command: Send | SendBodies | SendWithOptions | Restore) -> Result:
+    def _wrong_incarnation(
+        self, command: Send | SendBodies | SendWithOptions | Restore | RestoreRecords
+    ) -> Result:
         """Return the error for a send whose queue is not configured here yet, or was recreated."""
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:

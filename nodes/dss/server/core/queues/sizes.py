@@ -18,6 +18,7 @@ from dss.server.core.queues.commands import (
     MessageWithOptions,
     Restore,
     RestoredMessage,
+    RestoreRecords,
     Send,
     SendBodies,
     SendWithOptions,
@@ -170,10 +171,15 @@ def messages_memory(messages: Iterable[Message | MessageWithOptions | RestoredMe
     return total
 
 
-def send_memory(command: Send | SendBodies | SendWithOptions | Restore) -> int:
+def send_memory(command: Send | SendBodies | SendWithOptions | Restore | RestoreRecords) -> int:
     """Estimate the memory of a send's messages."""
     if isinstance(command, SendBodies):
         command = command.expand()
+    if isinstance(command, RestoreRecords):
+        results = sum(
+            [IN_FLIGHT_BYTES + len(item.record.result or b"") for item in command.records]
+        )
+        return results + messages_memory([item.message for item in command.records if item.message])
     if isinstance(command, Restore):
         return messages_memory((*command.messages, *command.history))
     return messages_memory(command.messages)

@@ -5,6 +5,7 @@ and repeats the lookup. Each answer thus describes one state of the partition.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 from types import MappingProxyType
 from typing import Final
 
@@ -14,11 +15,13 @@ from dss.server.core.queues.endings import FAILED, RETRIED
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.page_groups import candidate_pages
 from dss.server.core.queues.queue import Queue
-from dss.server.core.queues.record_store import Series
+from dss.server.core.queues.record_store import RESTORED, Series
 from dss.server.core.queues.records import DEAD, ENDED, Record
 from dss.server.core.queues.task_records import ALIAS, TaskRecord, decode_page, records_in
 from dss.server.core.queues.whereabouts import dead_letter_queue, find_message
 
+RESTORED_RECORDS_MAX: Final = 256
+"""How many restored records of one id a lookup compares."""
 _NO_PAGES: Final[Mapping[int, bytes]] = MappingProxyType({})
 
 
@@ -204,7 +207,11 @@ class _Lookup:
     def _newest_records(self, wanted: bytes | int, *, with_aliases: bool) -> list[TaskRecord]:
         """Return the last record of each series, and the retries that have overtaken it."""
         found: list[TaskRecord] = []
-        for series in self._machine.records.queues.get(self._queue.name, {}).values():
+        for number, series in self._machine.records.queues.get(self._queue.name, {}).items():
+            if number >= RESTORED:  # Its records come from several partitions, in no order.
+                records = islice(self._records(series, wanted), RESTORED_RECORDS_MAX)
+                found += [one for one in records if with_aliases or one.outcome != ALIAS]
+                continue
             retried_at_ms = 0
             for record in self._records(series, wanted):
                 if record.outcome == ALIAS and not with_aliases:

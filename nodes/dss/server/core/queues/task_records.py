@@ -91,6 +91,18 @@ class TaskRecord(RecordHead, frozen=True, array_like=True, gc=False):
         return 0 < self.result_ttl_ms <= now_ms - self.ended_at_ms
 
 
+def alias_record(
+    key: bytes, sequence: int, survivor: bytes, now_ms: int, expires_at_ms: int
+) -> TaskRecord:
+    """Return the record that leads from a merged send's key to the surviving message."""
+    high, low = KEY_HALVES.unpack(key)
+    return TaskRecord(
+        high, low, sequence, "alias", ALIAS, expires_at_ms, payload_bytes=0, number=0, name="",
+        attempts=0, uncounted=0, sent_at_ms=now_ms, started_at_ms=0, ended_at_ms=now_ms,
+        survivor=survivor,
+    )  # fmt: skip
+
+
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_head: Final = msgspec.msgpack.Decoder(RecordHead).decode
 decode_record: Final = msgspec.msgpack.Decoder(TaskRecord).decode

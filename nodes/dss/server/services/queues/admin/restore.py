@@ -21,6 +21,8 @@ from dss.server.core.queues.commands import (
     Restored,
     RestoredEntry,
     RestoredMessage,
+    RestoredRecord,
+    RestoreRecords,
 )
 from dss.server.core.queues.flow import limited_target
 from dss.server.core.queues.records import DEAD_QUEUE
@@ -47,6 +49,13 @@ class SavedEntry(SavedMessage, frozen=True, array_like=True, gc=False):
     item: RestoredEntry
 
 
+class SavedRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An ended record, as it was read from a backup."""
+
+    item: RestoredRecord
+    partition: Counter
+
+
 class RestoreRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The next messages of a restore. A request without any only reads the status."""
 
@@ -54,6 +63,12 @@ class RestoreRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     incarnation: Counter = 0
     messages: Annotated[list[SavedMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
     history: Annotated[list[SavedEntry], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
+    records: Annotated[list[SavedRecord], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
+    """The ended records, which follow all messages in requests of their own."""
+
+    def __post_init__(self) -> None:
+        if self.records and (self.messages or self.history):
+            raise ValueError("a request cannot have both records and messages")
 
 
 class RestoreStatus(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -71,6 +86,8 @@ class RestoreStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of dead letters that the queue holds."""
     history_added: int = 0
     """The number of entries that this request has added to the queue's history."""
+    records_added: int = 0
+    """The number of ended records that this request has added."""
 
 
 class Restorer:
@@ -94,15 +111,9 @@ class Restorer:
         """Store a batch. After an error, the client must retry it before sending the next one."""
         entry = await self._entry(queue, request)
         self._maintenance.before_send(entry)
-        groups: dict[int, list[RestoredMessage]] = {}
-        for saved in (*request.messages, *request.history):
-            partition = self._partition_for(entry, saved)
-            groups.setdefault(partition, []).append(self._adapted(saved, partition))
+        commands = self._record_commands(entry, request) or self._message_commands(entry, request)
         results = await asyncio.gather(
-            *(
-                self._submit(entry, each, request.id, groups.get(each, []))
-                for each in groups or range(self._partitions.count)
-            )
+            *(self._submit(entry, partition, command) for partition, command in commands.items())
         )
         return RestoreStatus(
             entry.incarnation,
@@ -111,14 +122,45 @@ class Restorer:
             sum(result.messages for result in results),
             sum(result.dead for result in results),
             sum(result.history_added for result in results),
+            sum(result.records_added for result in results),
         )
+
+    def _message_commands(self, entry: QueueEntry, request: RestoreRequest) -> dict[int, Restore]:
+        groups: dict[int, list[RestoredMessage]] = {}
+        for saved in (*request.messages, *request.history):
+            partition = self._partition_for(entry, saved)
+            groups.setdefault(partition, []).append(self._adapted(saved, partition))
+        commands = {}
+        for partition in groups or range(self._partitions.count):
+            items = groups.get(partition, [])
+            messages = tuple(item for item in items if not isinstance(item, RestoredEntry))
+            history = tuple(item for item in items if isinstance(item, RestoredEntry))
+            commands[partition] = Restore(
+                entry.name, entry.incarnation, request.id, messages, history
+            )
+        return commands
+
+    def _record_commands(
+        self, entry: QueueEntry, request: RestoreRequest
+    ) -> dict[int, RestoreRecords]:
+        groups: dict[int, list[RestoredRecord]] = {}
+        for saved in request.records:
+            item, partition = saved.item, self._nearest_partition(entry, saved.partition)
+            if partition != saved.partition:  # Its sequence number means another message there.
+                item = replace(item, record=replace(item.record, sequence=0))
+            groups.setdefault(partition, []).append(item)
+        return {
+            partition: RestoreRecords(entry.name, entry.incarnation, request.id, tuple(items))
+            for partition, items in groups.items()
+        }
 
     async def _entry(self, queue: str, request: RestoreRequest) -> QueueEntry:
         entry = self._view.queues.get(queue)
         if entry is not None and entry.incarnation == request.incarnation:
             return entry
         entry = await self._registry.get_fresh(queue)
-        if (request.messages or request.history) and entry.incarnation != request.incarnation:
+        has_items = request.messages or request.history or request.records
+        if has_items and entry.incarnation != request.incarnation:
             raise Conflict("queue_changed", f"queue {queue!r} was deleted and recreated")
         return entry
 
@@ -133,9 +175,12 @@ class Restorer:
             return partition
         if key is not None:
             return self._partitions.partition_for(entry, key)
-        return (
-            saved.partition if saved.partition in layout else layout[saved.partition % len(layout)]
-        )
+        return self._nearest_partition(entry, saved.partition)
+
+    def _nearest_partition(self, entry: QueueEntry, saved: int) -> int:
+        """Return the backup's partition if the queue still uses it, or else another one."""
+        layout = self._partitions.layout(entry)
+        return saved if saved in layout else layout[saved % len(layout)]
 
     def _adapted(self, saved: SavedMessage, partition: int) -> RestoredMessage:
         """Express a message's delay and origin in the terms of this cluster."""
@@ -154,11 +199,8 @@ class Restorer:
         return item
 
     async def _submit(
-        self, entry: QueueEntry, partition: int, restore_id: str, items: list[RestoredMessage]
+        self, entry: QueueEntry, partition: int, command: Restore | RestoreRecords
     ) -> Restored:
-        messages = tuple(item for item in items if not isinstance(item, RestoredEntry))
-        history = tuple(item for item in items if isinstance(item, RestoredEntry))
-        command = Restore(entry.name, entry.incarnation, restore_id, messages, history)
         status, body = await self._partitions.submit(partition, command)
         if status >= 400:
             if body.get("code") == "not_configured":
