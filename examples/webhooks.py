@@ -25,12 +25,12 @@ async def deliver(url: str, event: dict[str, Any]) -> None:
     """POST the event to the URL. Any exception, including an error status, fails the attempt."""
     # Delivery is at least once. The message id is the same in every attempt, so the receiver can
     # use it to ignore duplicates.
-    headers = {"Idempotency-Key": worker.message.id}
+    headers = {"Idempotency-Key": worker.task_id}
     async with (
         aiohttp.ClientSession(raise_for_status=True) as session,
         session.post(url, json=event, headers=headers) as response,
     ):
-        print(f"delivered {worker.message.id} to {url}: {response.status}", flush=True)
+        print(f"delivered {worker.task_id} to {url}: {response.status}", flush=True)
 
 
 async def run_command(args: argparse.Namespace) -> None:

@@ -6,8 +6,8 @@ so that slow or unavailable queue nodes never delay a result.
 
 Only a positive end counts. An unknown id may belong to a workflow's step that is not sent yet.
 
-A redrive or a rerun outdates a stored failure, and an end that the tracker has seen. A caller checks
-that once before it reports either, with a short timeout.
+A redrive or a rerun outdates a stored failure, and an end that the tracker has seen. A caller
+checks that once before it reports either, with a short timeout.
 """
 
 import asyncio
