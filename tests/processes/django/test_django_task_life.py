@@ -24,7 +24,7 @@ TASKS = {"default": {
 }}
 """
 JOBS = """
-import asyncio, subprocess, time
+import asyncio, json, os, subprocess, time
 from django.conf import settings
 from dss.client import report_progress
 from django import tasks
@@ -44,6 +44,11 @@ def export():
     if isinstance(step, Exception):
         raise step
     return step
+
+@tasks.task(queue_name=settings.MAIN)
+def change(items, fail):
+    items.append("changed")
+    return json.loads("{") if fail else items
 
 @tasks.task(queue_name=settings.MAIN)
 def invoice():
@@ -76,7 +81,6 @@ import django
 
 django.setup()
 from django.conf import settings
-from dss.base.task_formats import worker_result_key
 from dss.django_tasks import worker
 from django.tasks import exceptions
 from dss.testing import run_until_empty
@@ -101,10 +105,7 @@ def expire(result):
     # Django has no option for a TTL, but another producer can send such a message.
     [message] = queue.peek()
     queue.purge()
-    record = backend._record(result.id)
-    record.message_id = queue.send(message.body, headers=message.headers, ttl=0.01)
-    backend._records.save(record, 60)
-    list(queue.watch(record.message_id))
+    list(queue.watch(queue.send(message.body, headers=message.headers, ttl=0.01)))
 
 endings = [
     (lambda result: work(7), "SUCCESSFUL", None, "succeeded"),
@@ -120,13 +121,14 @@ for is_redriven in (False, True):
         if is_redriven:
             work(KeyError())
             assert seen(result) == ("FAILED", "KeyError")
-            assert finished[-1] == (result.id, "FAILED", "FAILED")
+            assert finished[-1] == (result.id, "FAILED", "RUNNING")
             queue.redrive([backend.message_id(result.id)])
             assert seen(result) == ("READY", "KeyError")
         assert queue.status(result.id).state == "waiting"
         end(result)
         last = seen(result)
-        assert (last[0], last[-1]) == (status, error or status), (state, is_redriven, last)
+        assert last[0] == status and (not error or last[-1] == error), (state, is_redriven, last)
+        assert result.args == [] and result.enqueued_at is not None
         assert queue.status(backend.message_id(result.id)).state == state
 
 moved = export.enqueue()
@@ -134,32 +136,23 @@ work(KeyError())
 queue.redrive([backend.message_id(moved.id)], to=settings.OTHER)
 assert seen(moved) == ("READY", "KeyError")
 work(8)
-assert (seen(moved), moved.return_value) == (("SUCCESSFUL",), 8)
-
-backend.client.cache.delete(worker_result_key(settings.OTHER, backend.message_id(moved.id)))
-try:
-    moved.refresh()
-except exceptions.TaskResultDoesNotExist:
-    pass
-else:
-    raise AssertionError(f"a task without its value is {moved.status}")
+assert (seen(moved)[0], moved.return_value) == ("SUCCESSFUL", 8)
 
 calls = [task.using(unique_id="order-42").enqueue() for task in (export, invoice, export, invoice)]
 assert len({backend.message_id(one.id) for one in calls}) == 2
 work(9)
 assert [backend.get_result(one.id).return_value for one in calls] == [9, "invoice"] * 2
 
-# A restore into another cluster leaves a record whose message id was never issued there.
-restored = export.enqueue()
-record = backend._record(restored.id)
-record.message_id += "0"
-backend._records.save(record, 60)
-assert queue.status(record.message_id).state == "unknown"
-assert seen(restored) == ("READY",)
+assert backend.client.cache.get(f"dss/django-tasks/{export.queue_name}/{calls[0].id}") is None
 
 lost = export.enqueue()
 queue.delete()
-assert seen(lost) == ("FAILED", "TaskGone")
+try:
+    lost.refresh()
+except exceptions.TaskResultDoesNotExist:
+    pass
+else:
+    raise AssertionError(f"a task of a deleted queue is {lost.status}")
 """
 RERUNS = """
 queue.create(history=3_600)
@@ -172,9 +165,9 @@ for first_end, _ in endings:
     for second_end, expected in endings:
         result = export.enqueue()
         first_end(result)
-        message_id = queue.rerun(result.id)
+        assert queue.rerun(result.id) == result.id
         assert seen(result) == ("READY",)
-        assert backend.message_id(result.id) == message_id
+        assert backend.message_id(result.id) == queue.peek()[0].id
         second_end(result)
         assert seen(result) == expected
 """
@@ -200,16 +193,40 @@ from dss.client import Reject
 backend.options["retries"] = 2
 result = export.enqueue()
 work(ExceptionGroup("a", [KeyError()]), ExceptionGroup("b", [OSError(), Reject("no")]))
-assert seen(result) == ("FAILED", "KeyError", "Reject")
-assert finished == [(result.id, "FAILED", "FAILED")]
+assert seen(result) == ("FAILED", "Reject")
+assert finished == [(result.id, "FAILED", "RUNNING")]
 assert "OSError" in result.errors[-1].traceback
+"""
+FIELDS = """
+backend.queues = set()  # QUEUES = [] allows any queue.
+for name in ("default", f"{settings.MAIN}/{'long' * 40}"):
+    task = change.using(queue_name=name, priority=7)
+    result = task.enqueue([1], fail=False)
+    failed = task.enqueue([2], fail=True)
+    assert len(result.id) <= 64
+    ready = backend.get_result(result.id)
+    assert (ready.status, ready.args, ready.kwargs) == ("READY", [[1]], {"fail": False})
+    assert (ready.attempts, ready.started_at, ready.finished_at) == (0, None, None)
+    running = worker()
+    running.configure(queues=[name])
+    run_until_empty(running, check=False, timeout=100)
+    for sent, status, args in ((result, "SUCCESSFUL", [[1]]), (failed, "FAILED", [[2]])):
+        ended = backend.get_result(sent.id)
+        assert (ended.status, ended.args, ended.attempts) == (status, args, 1)
+        assert (ended.task.queue_name, ended.task.priority) == (name, 7)
+        assert ended.enqueued_at == sent.enqueued_at and ended.worker_ids[0].endswith(f":{os.getpid()}")
+        assert ended.last_attempted_at == ended.started_at <= ended.finished_at
+    assert backend.get_result(result.id).return_value == [1, "changed"]
+    [error] = ended.errors
+    assert error.exception_class is json.JSONDecodeError and "in change" in error.traceback
+    backend.client.queue(name).delete()
 """
 
 
 @pytest.mark.parametrize(
     "program",
-    [pytest.param(ENDINGS, marks=pytest.mark.smoke), RERUNS, CANCELLATIONS, GROUPS],
-    ids=["endings", "reruns", "cancellations", "groups"],
+    [pytest.param(ENDINGS, marks=pytest.mark.smoke), RERUNS, CANCELLATIONS, GROUPS, FIELDS],
+    ids=["endings", "reruns", "cancellations", "groups", "fields"],
 )
 def test_result__follows_its_task(cluster, tmp_path, program):
     (tmp_path / "settings.py").write_text(SETTINGS)

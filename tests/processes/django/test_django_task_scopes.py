@@ -1,4 +1,4 @@
-"""The records of Django tasks, with scoped tokens and beside the previous release."""
+"""The results of Django tasks, with scoped tokens and beside the previous release."""
 
 import json
 import subprocess
@@ -32,14 +32,18 @@ from django import tasks
 
 @tasks.task(queue_name="hr/pay", retries=1)
 def pay(amount):
-    raise ValueError(amount)
+    if amount == 7:
+        raise ValueError(amount)
+    return 2 * amount
 """
 SETUP = "import django, sys, time; django.setup(); from jobs import pay; "
-ENQUEUE = SETUP + "print(pay.get_result(pay.enqueue(7).id).id)"
+ENQUEUE = SETUP + "print(pay.get_result(pay.enqueue(int(sys.argv[1])).id).id)"
 READ = f"""{SETUP}
 while not (result := pay.get_result(sys.argv[1])).is_finished:
     time.sleep(0.05)
 print(result.args, result.attempts, *[each.exception_class.__name__ for each in result.errors])
+if result.status == "SUCCESSFUL":
+    print(result.return_value)
 """
 
 
@@ -71,12 +75,15 @@ def run_task(guarded, tmp_path):
         command = [sys.executable, "-c", *arguments]
         return subprocess.check_output(command, timeout=120, **options(*site)).strip()
 
-    def run_task(producer, worker, reader):
-        result_id = output(producer, ENQUEUE)
+    def run_task(producer, worker, reader, amount=7):
+        result_id = output(producer, ENQUEUE, str(amount))
         command = [sys.executable, "-m", "dss.cli.main", "worker", "dss.django_tasks"]
         with subprocess.Popen(command, **options(*worker)) as working:
             try:
-                assert output(reader, READ, result_id) == "[7] 2 ValueError ValueError"
+                # A queue keeps only the last error, whereas a worker of 0.4.0 caches them all.
+                errors = ["ValueError"] * (1 if worker[0] == CURRENT else 2)
+                expected = ["[7]", "2", *errors] if amount == 7 else ["[8]", "1", "16"]
+                assert output(reader, READ, result_id).split() == expected
             finally:
                 working.terminate()
         return result_id
@@ -87,19 +94,25 @@ def run_task(guarded, tmp_path):
 
 
 @pytest.mark.parametrize("worker", ["narrow", "wide"])
-def test_site_with_a_narrow_token__its_records_stay_under_the_queue(guarded, run_task, worker):
+def test_site_with_a_narrow_token__reads_its_results_and_caches_nothing(guarded, run_task, worker):
     result_id = run_task((CURRENT, "narrow"), (CURRENT, worker), (CURRENT, "narrow"))
     with sync.connect(guarded.endpoints(), token=secret_of("wide")) as client:
         keys = [key for key in client.cache.keys("dss/") if result_id in key]
-    assert keys == [f"dss/django-tasks/hr/pay/{result_id}"]
+    assert keys == []
 
 
 def test_only_the_worker_has_a_narrow_token__the_site_sees_its_attempts(run_task):
     run_task((CURRENT, "wide"), (CURRENT, "narrow"), (CURRENT, "wide"))
 
 
-def test_mixed_releases__read_each_others_records(run_task, released):
+def test_each_stage_of_an_upgrade__the_site_reads_a_failure(run_task, released):
     old, new = (released, "wide"), (CURRENT, "wide")
-    run_task(old, new, old)
-    run_task(new, old, old)
     run_task(old, old, new)
+    run_task(new, old, new)
+    run_task(old, new, new)
+
+
+def test_each_stage_of_an_upgrade__the_site_reads_a_value(run_task, released):
+    old, new = (released, "narrow"), (CURRENT, "narrow")
+    for stage in ((old, old, new), (new, old, new), (old, new, new)):
+        run_task(*stage, amount=8)

@@ -43,7 +43,6 @@ EXEMPT = {
         "dss/client/sync/loop_thread.py _stop_if_unused",
         "dss/client/transport/throttle.py _expire",
         "dss/client/worker/runner.py _fail_after_threads",
-        "dss/client/worker/waiting.py _poll_queue",
         "dss/server/api/http_server/disk_watchdog.py _respond",
         "dss/server/backing_store/redis/pipeline.py _check_deadline",
         "dss/server/consensus/backlog.py expire",

@@ -12,22 +12,20 @@ from typing import Any
 import pydantic
 import pytest
 
-from dss.client import Indeterminate, Invalid, Queue, Worker
+from dss.client import Client, Indeterminate, Invalid, Queue, Worker, connect
 from dss.client.transport.queue_router import QueueRouter
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import dead_letter_reasons, running, with_worker
 
 
-@pytest.mark.parametrize(
-    "variant", ["called", "returned", "from a pool", "handed to the loop", "send_blocking"]
-)
+@pytest.mark.parametrize("variant", ["called", "returned", "from a pool", "send_blocking"])
 def test_send_in_a_def_task__sends_once(variant: str) -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
-        loop, sent, received = asyncio.get_running_loop(), [], []
+        sent, received = [], []
 
         @worker.task("mail")
         def mail(user: int) -> None:
-            received.append(worker.message.id)
+            received.append(worker.task_id)
 
         send = mail.send
 
@@ -36,8 +34,6 @@ def test_send_in_a_def_task__sends_once(variant: str) -> None:
             if variant == "from a pool":
                 with ThreadPoolExecutor() as pool:
                     sent.extend(pool.map(send, [7]))
-            elif variant == "handed to the loop":
-                sent.append(asyncio.run_coroutine_threadsafe(send(7), loop).result())
             elif variant == "send_blocking":
                 sent.append(mail.send_blocking(7))
             else:
@@ -50,6 +46,7 @@ def test_send_in_a_def_task__sends_once(variant: str) -> None:
         async with running(worker):
             await counts(queue, acked=2, ready=0, leased=0, dead=0)
         assert received == sent
+        assert type(sent[0]) is str
 
     with_worker(scenario)
 
@@ -192,19 +189,33 @@ def test_send_in_a_def_handler_without_a_running_worker__sends_or_raises() -> No
     with_worker(scenario)
 
 
-def test_send_without_any_event_loop__raises_or_logs_unless_it_runs_later(caplog) -> None:
-    mail = Worker().task("mail")(lambda: None)
-    with pytest.raises(Invalid, match="no client yet"):
-        asyncio.run(mail.send())
-    for _ in range(20):  # The interpreter rewrites a call that runs often.
-        with pytest.raises(Invalid, match="a task was not sent"):
-            mail.with_options(delay=1).send()
-    kept = []
-    kept.extend(starmap(mail.send, [()]))
-    assert not caplog.text
-    with pytest.warns(RuntimeWarning, match="never awaited"):
-        kept.clear()
-    assert "a task was not sent" in caplog.text
+def test_call_in_a_thread_without_any_event_loop__raises_however_it_is_written() -> None:
+    worker = Worker()
+    mail = worker.task("mail", result_ttl=60)(lambda: None)
+    calls = [
+        mail.send,
+        mail.with_options(delay=1).send,
+        lambda: list(starmap(mail.send, [()])),
+        lambda: worker.send_many([mail.prepare()]),
+        lambda: mail.result("1"),
+        lambda: mail.cancel("1"),
+        mail.cancel_all,
+        lambda: worker.cancel("1"),
+    ]
+    for call in calls:
+        with pytest.raises(Invalid, match="has done nothing, because no running event loop"):
+            call()
+
+
+def test_send_while_the_clients_event_loop_is_not_running__raises() -> None:
+    async def connected() -> Client:
+        return await connect("127.0.0.1:1").__aenter__()
+
+    with asyncio.Runner() as runner:
+        client = runner.run(connected())
+        with pytest.raises(Invalid, match="Await the call inside a coroutine"):
+            Worker(client).task("mail")(lambda: None).send()
+        runner.run(client.aclose())
 
 
 def test_response_to_a_send_is_lost__the_task_is_stored_once(monkeypatch) -> None:
