@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 
-from opentelemetry.trace import INVALID_SPAN, Span
+from opentelemetry.trace import INVALID_SPAN, Span, SpanKind
 
 from dss.base.task_formats import OUTBOX_HEADER
 from dss.client.queues.messages import Message
@@ -12,6 +12,7 @@ from dss.client.queues.queue import Queue
 from dss.client.queues.task_headers import task_headers
 from dss.client.worker import prepared_calls, sending
 from dss.client.worker.base import WorkerBase
+from dss.client.worker.lookups import Lookup
 from dss.client.worker.outbox import rows
 from dss.client.worker.outbox.relay import Relay
 from dss.client.worker.prepared_calls import PreparedCall
@@ -24,6 +25,7 @@ from dss.otel.messaging import (
     MESSAGE_ID,
     OUTCOME,
     TASK_NAME,
+    attributes_of,
     headers_of,
     start_processing,
     with_headers,
@@ -51,6 +53,7 @@ def patches() -> Iterator[Patch]:
     """Yield the wrappers for both workers, which share one main loop."""
     yield sending, "send_task", _send_task
     yield prepared_calls, "send_batch", _send_batch
+    yield Lookup, "result", spans.traced(_start_result)
     yield rows, "encode_message", _encode_row
     yield Relay, "run", untraced
     yield QueueRunner, "_process_message", _process_message
@@ -63,6 +66,12 @@ def patches() -> Iterator[Patch]:
     yield WorkerBase, "_apply_queue_settings", untraced
     yield WorkerBase, "_check_queue_names", untraced
     yield WorkerBase, "_work_as_child", _work_as_child
+
+
+def _start_result(lookup: Lookup) -> Span:
+    task = lookup._tasks[0]
+    attributes = attributes_of(task.queue, "result", None) | {TASK_NAME: task.name}
+    return spans.start(f"result {task.queue}", SpanKind.CLIENT, attributes)
 
 
 def _send_task(send: Function) -> Function:

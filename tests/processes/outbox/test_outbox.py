@@ -25,7 +25,8 @@ from outbox_lab import (
 
 from dss.client import Invalid, TaskFailed, TaskGone, Unavailable, Worker, connect
 from dss.client.queues import task_lookups
-from dss.client.worker.outbox import base, lookups, relay, table
+from dss.client.worker import lookups
+from dss.client.worker.outbox import base, relay, table
 from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.database import DatabaseError
 from dss.testing import run_until_empty

@@ -30,7 +30,7 @@ async def read(table, rows):
 
 
 async def mark_sent(table, rows):
-    assert await table.mark_sent(dict.fromkeys(rows, "1"), keep_messages=False) == len(rows)
+    assert await table.mark_sent(dict.fromkeys(rows, "1")) == len(rows)
 
 
 async def mark_expired(table, rows):

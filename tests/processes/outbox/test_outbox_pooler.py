@@ -56,7 +56,7 @@ def test_pooled_connection__works_and_leaves_no_state(new_database, driver, conn
                 await rows.connection.listen(lambda: None)
                 assert not rows.connection.is_listening
                 [row] = await rows.due([])
-                assert await rows.mark_sent({row: "1"}, keep_messages=False) == 1
+                assert await rows.mark_sent({row: "1"}) == 1
                 await rows.connection.close()  # This would roll back an uncommitted update.
                 assert (await rows.get(task_id)).state == "sent"
         finally:

@@ -17,7 +17,6 @@ import pytest
 
 from dss.client import (
     Conflict,
-    Forbidden,
     Invalid,
     Reject,
     TaskFailed,
@@ -29,8 +28,7 @@ from dss.client import (
     report_progress,
     sync,
 )
-from dss.client.queues import task_lookups
-from dss.client.worker import waiting
+from dss.client.queues import task_waiting
 from dss.testing import run_until_empty
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import running
@@ -171,7 +169,9 @@ def test_each_ending__reaches_the_status_the_watcher_and_the_caller(cluster, his
         assert set(states[:-1]) <= {"waiting", "running"}
         assert ((await shop.task.cancel(sent)).state, await shop.result(sent, wait=0)) == seen
         if history:
-            assert [(one.id, one.state) async for one in shop.queue.history()] == [(sent, seen[0])]
+            assert [(one.task_id, one.state) async for one in shop.queue.history()] == [
+                (sent, seen[0])
+            ]
         await shop.queue.delete()
 
     async def scenario():
@@ -194,7 +194,6 @@ def test_expiry_and_unknown_ids__end_the_wait_with_a_timeout_error(cluster):
             assert pickle.loads(pickle.dumps(raised.value)).status.state == "unknown"
             assert [one.state async for one in shop.task.watch(invented)] == ["unknown"]
             assert (await shop.task.cancel(invented)).state == "unknown"
-        assert await shop.result("", wait=0) == "timeout"
         elsewhere = shop.task.with_options(queue=f"missing-{uuid4().hex}")
         assert (await elsewhere.status(sent)).state == "unknown"
 
@@ -236,58 +235,47 @@ def test_dead_letter_queue__the_task_has_failed_until_it_is_redriven(cluster):
     with_shop(cluster, scenario)
 
 
-@pytest.mark.slow
-def test_queue_has_forgotten_a_task__its_stored_outcome_gives_the_state(cluster):
+def test_queue_is_deleted__its_tasks_and_results_are_unknown(cluster):
     async def scenario(shop):
-        ends = {}
-        for end in (succeed, fail, cancel_waiting):
-            sent = await shop.task.send()
-            await end(shop, sent)
-            ends[sent] = ENDINGS[end]
+        sent = await shop.task.send()
+        await succeed(shop, sent)
         await shop.queue.delete()
-        for sent, (state, result) in ends.items():
-            assert (await shop.queue.status(sent)).state == "unknown"
-            status = await shop.task.status(sent)
-            assert (status.state, await shop.result(sent)) == (state, result)
-            assert [one async for one in shop.task.watch(sent)] == [status]
-            assert await shop.task.cancel(sent) == status
+        assert await shop.result(sent) == "gone: unknown"
 
     with_shop(cluster, scenario)
 
 
-@pytest.mark.parametrize("error", [Unavailable("no leader"), Forbidden("denied")], ids=repr)
-def test_status_cannot_be_read__the_caller_waits_for_the_outcome(cluster, monkeypatch, error):
-    async def refuse(*args, **kwargs):
-        refusals.append(error)
-        raise error
+def test_queue_nodes_are_unavailable__the_caller_waits_and_never_sees_a_gone_task(
+    cluster, monkeypatch
+):
+    request, outage = task_waiting.request, [Unavailable("no leader")] * 4
+
+    async def failing(*args):
+        if outage:
+            raise outage.pop()
+        return await request(*args)
 
     async def scenario(shop):
         sent = await shop.task.send()
-        monkeypatch.setattr(task_lookups, "status", refuse)
-        caller = asyncio.create_task(shop.result(sent))
-        await until(lambda: len(refusals) > 1)
-        shop.script.append(ValueError("late"))
-        async with running(shop.worker):
-            assert await caller == "ValueError: late"
+        await succeed(shop, sent)
+        monkeypatch.setattr(task_waiting, "request", failing)
+        with pytest.raises(Unavailable):
+            await shop.task.result(sent, wait=0)
+        assert (await shop.result(sent), outage) == (7, [])
 
-    refusals = []
-    monkeypatch.setattr(waiting, "LOOKUP_BACKOFF", waiting.SETTLING_BACKOFF)
     with_shop(cluster, scenario)
 
 
-def test_cache_is_unavailable_when_the_task_ends__the_caller_keeps_waiting(cluster, monkeypatch):
+def test_cache_is_unavailable__each_ending_still_reaches_the_caller(cluster):
+    async def refuse(*args, **kwargs):
+        raise Unavailable("down")
+
     async def scenario(shop):
-        sent, cache = await shop.task.send(), shop.client.cache
-        await shop.queue.cancel(sent)
-        read, outage = cache.entry, [Unavailable("down")] * 3
-
-        async def entry(*args, **kwargs):
-            if outage:
-                raise outage.pop()
-            return await read(*args, **kwargs)
-
-        cache.entry = entry
-        assert (await shop.result(sent), outage) == ("it was cancelled", [])
+        shop.client.cache.entry = shop.client.cache.set = refuse
+        for end in (succeed, fail, cancel_waiting, purge):
+            sent = await shop.task.send()
+            await end(shop, sent)
+            assert ((await shop.task.status(sent)).state, await shop.result(sent)) == ENDINGS[end]
 
     with_shop(cluster, scenario)
 
@@ -311,7 +299,11 @@ def test_cancellations_race_with_starts__no_cancelled_task_finishes_or_is_retrie
             state = (await race.cancel(sent, wait=None)).state
             started = starts[number]
             expected = "it was cancelled" if state == "cancelled" else None
-            assert await shop.result(sent, wait=0) == expected
+            try:
+                outcome = await race.result(sent, wait=0)
+            except TaskFailed as failure:
+                outcome = str(failure).partition(" failed: ")[2]
+            assert outcome == expected
             return state, started
 
         plans = [
@@ -340,7 +332,7 @@ def test_cancel_of_a_prefetched_or_delayed_task__it_never_starts(cluster):
         sent = [await shop.task.send() for _ in range(2)]
         async with shop.queue.consume(prefetch=2) as messages:
             async for message in messages:
-                [prefetched] = set(sent) - {message.id}
+                [prefetched] = set(sent) - {message.headers["dss-task-id"]}
                 await until(partial(has_reason, shop, prefetched, "prefetched"))
                 status = await shop.task.cancel(prefetched, wait=None)
                 assert (status.state, status.attempts) == ("cancelled", 0)
@@ -397,6 +389,7 @@ def test_cancel_of_a_thread__it_ends_once_and_is_not_retried(cluster, kind, stat
             assert ((await cancelling).state, status.state) == (state, state)
             await counts(shop.queue, ready=0, leased=0, delayed=0, dead=0)
         assert len(starts) == 1
+        shop.task = thread
         assert await shop.result(sent, wait=0) == (1 if kind == "returns" else "it was cancelled")
 
     with_shop(cluster, scenario)
@@ -454,13 +447,15 @@ def test_blocking_client__shows_progress_cancels_searches_and_reruns(cluster):
             ({"id": cancelled}, {cancelled}),
             ({"until": began.timestamp()}, set()),
         ]:
-            assert {one.id for one in queue.history(**match)} == expected, match
+            assert {one.task_id for one in queue.history(**match)} == expected, match
         again = queue.rerun(cancelled)
-        assert (again != cancelled, queue.rerun(bad)) == (True, bad)
+        assert (again, queue.rerun(bad)) == (cancelled, bad)
         run_until_empty(worker, check=False)
         assert export.result(again) == 7
         queue.create(history=None)
-        wait_until("the history is empty", lambda: [one.id for one in queue.history()] == [bad], 60)
+        wait_until(
+            "the history is empty", lambda: [one.task_id for one in queue.history()] == [bad], 60
+        )
         queue.delete()
 
 
@@ -493,7 +488,7 @@ def test_same_unique_id_or_dedup_id__merges_only_calls_of_the_same_task(cluster)
 def test_bad_input__is_refused_with_its_cause(cluster):
     async def scenario(shop):
         queue = shop.queue
-        for call in (queue.status, queue.cancel, queue.rerun, shop.task.status, shop.task.cancel):
+        for call in (queue.status, queue.cancel, queue.rerun, shop.task.result, shop.worker.cancel):
             for bad in (None, "", 42):
                 with pytest.raises(Invalid, match="the string that its send returned"):
                     await call(bad)

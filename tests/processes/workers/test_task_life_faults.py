@@ -14,7 +14,6 @@ import pytest
 
 import dss
 from dss.client import Forbidden, TaskFailed, Worker, connect, sync
-from dss.client.worker import waiting
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import running
 from helpers.inputs.token_specs import secret_of, token_entry
@@ -179,7 +178,7 @@ def test_unique_id_from_the_previous_release__merges_only_the_same_task(cluster,
     assert export.with_options(unique_id="order-42").send("new") == older != other
 
 
-def test_scoped_tokens__a_missing_right_never_makes_a_task_gone(tmp_path, request, caplog):
+def test_scoped_tokens__a_missing_right_never_makes_a_task_gone(tmp_path, request):
     tokens = [
         token_entry("admin", role="admin"),
         token_entry("reader", "dss/results/", actions=["cache.read"]),
@@ -207,13 +206,10 @@ def test_scoped_tokens__a_missing_right_never_makes_a_task_gone(tmp_path, reques
         reader.result(sent)
 
     assert manager.cancel(other).state == "cancelled"
-    [record] = [one for one in caplog.records if "its result was not stored" in one.getMessage()]
-    assert (record.task, record.task_id, record.queue) == ("export", other, "tasks")
     assert_cancelled(admin, other)
 
 
-def test_queue_nodes_fail_in_turn__no_waiting_task_is_reported_as_gone(own_cluster, monkeypatch):
-    monkeypatch.setattr(waiting, "LOOKUP_BACKOFF", waiting.Backoff(0.1, 0.1))
+def test_queue_nodes_fail_in_turn__no_waiting_task_is_reported_as_gone(own_cluster):
     own_cluster.start()
 
     async def scenario():

@@ -18,7 +18,7 @@ TRACED_ELSEWHERE = {
     "LockHandle.acquire": "Acquisitions.acquire",
     "LockHandle.release": "Acquisitions._release",
     "Session.end": "SessionPool.end_session",
-    "Task.result": "Cache.wait_for",
+    "Task.result": "Lookup.result",
     "Task.send": "send_task",
     "Worker.run": "QueueRunner._process_message",
     "Worker.send_many": "send_batch",
@@ -32,6 +32,10 @@ WITHOUT_SPAN = {
     "Task.status",
     "Task.watch",
     "Task.cancel",
+    "Task.cancel_all",
+    "Worker.status",
+    "Worker.watch",
+    "Worker.cancel",
 }
 
 

@@ -45,8 +45,18 @@ def test_row__has_the_stored_format(outbox, engine, ship):
     assert row.keep_ms == 5_000 + 60_000 + 86_400_000
     assert json.loads(row.message) == {
         "body": {"task": "ship", "args": [], "kwargs": {"order": 7}},
-        "dedup_id": task_id, "delay_ms": 5_000, "key": "k", "headers": {"dss-outbox-id": task_id},
+        "dedup_id": task_id, "delay_ms": 5_000, "key": "k",
+        "headers": {
+            "dss-task-id": task_id, "dss-task": "worker 60000 ship", "dss-outbox-id": task_id,
+        },
     }  # fmt: skip
+
+
+@pytest.mark.parametrize(("headers", "kind"), [({}, "worker"), ({"django-task": "{}"}, "django")])
+def test_row_of_0_4_0__is_relayed_with_its_id_as_the_task_id(headers, kind):
+    stored = {"body": {"task": "ship"}, "dedup_id": "d", "headers": headers}
+    relayed = decode_message(json.dumps(stored)).with_task_id("7" * 32)
+    assert relayed.headers == {**headers, "dss-task-id": "7" * 32, "dss-task": f"{kind} 0 ship"}
 
 
 def test_delay_and_ttl__count_from_the_send():

@@ -48,7 +48,6 @@ from dss.client import Invalid, Worker, sync
 from dss.client.cache.trailers import hints_in
 from dss.client.cache.values import TypeMismatch, _warn, stored, value_of
 from dss.client.json_text import json_text
-from dss.client.worker.results import Outcome
 from helpers.in_process.cache_client import run_with_cache_clients
 
 T = TypeVar("T")
@@ -620,8 +619,6 @@ def test_result_without_an_annotation__is_refused_unless_the_caller_wants_json()
     assert "hunter2" not in str(stored_result(None, Triplet(name="Tom")))
     outcome = stored_result(Twin, {"name": "Tom", "password": "hunter2"})
     assert "hunter2" not in str(outcome)
-    assert "has no field 'password'" in outcome["error"]  # for readers that know no hints
-    assert msgspec.convert(outcome, Outcome).error is None
     with pytest.raises(Invalid, match="has no field 'password'"):
         plain.decode_result(outcome["value"], outcome["hints"])
 

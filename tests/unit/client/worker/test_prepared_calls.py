@@ -10,6 +10,7 @@ import pytest
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, DEDUP_ID_CHARS_MAX
 from dss.client import DssError, Indeterminate, Invalid, PreparedCall, Queue, TooLarge, Worker
 from dss.client.queues.requests import QueueRequests
+from dss.client.queues.task_logs import task_id_of
 from dss.client.transport.queue_router import QueueRouter
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import running, with_worker
@@ -23,7 +24,7 @@ async def drain(queue: Queue) -> list[tuple[str, Any]]:
     """Return the id and the first argument of each message in the queue."""
     found = []
     while messages := await queue.receive(BATCH_ITEMS_MAX):
-        found += [(message.id, message.body["args"][0]) for message in messages]
+        found += [(task_id_of(message), message.body["args"][0]) for message in messages]
     return found
 
 
@@ -194,5 +195,5 @@ def test_def_task__sends_and_runs_the_generator_in_its_own_thread(method: str) -
 def test_send_many_without_a_loop_or_await__raises() -> None:
     worker = Worker()
     call = worker.task("mail")(mail).prepare(1)
-    with pytest.raises(Invalid, match="was not sent"):
+    with pytest.raises(Invalid, match="has done nothing"):
         worker.send_many([call])

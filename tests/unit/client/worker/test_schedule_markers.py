@@ -18,7 +18,7 @@ from helpers.instant_timers import instant
 CRON = Cron("*/5 * * * *", "UTC")
 RUN = 1_800_000_000
 BEFORE, NEXT = RUN - 300, RUN + 300
-REQUEST = '{"body":{}}'
+REQUEST = '{"body":{},"headers":{"dss-task":"worker 0 task"}}'
 
 
 def marker(run_s, handled=True, sent_s=None, message_id=None, request=REQUEST):
@@ -51,7 +51,7 @@ class Cache:
 class Site:
     """Stands in for both the client and the task."""
 
-    name, queue = "task", "queue"
+    name, queue, _kind = "task", "queue", "worker 0 task"
 
     def __init__(self, *markers):
         self.cache, self._send = Cache(*markers), AsyncMock(return_value="1-7")
@@ -112,7 +112,11 @@ async def test_request_for_an_extra_run__has_the_options_and_is_bounded(body, op
     site._options = options
     await Scheduler(site, site.schedule._replace(body=body), RUN + 1).handle(RUN, RUN + 1)
     request = site.cache.value.request
-    assert (request and json.loads(request)) == (fields and {"body": body, **fields})
+    if fields is None:
+        assert request is None
+    else:
+        headers = {**fields.get("headers", {}), "dss-task": site._kind}
+        assert json.loads(request) == {"body": body, **fields, "headers": headers}
 
 
 @pytest.mark.parametrize("before", [None, marker(BEFORE)])
