@@ -6,7 +6,7 @@ from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.server.api.cluster import node_status
 from dss.server.api.queues import routes as queues_api
-from dss.server.config.nodes import NodeConfig
+from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.consensus.bootstrap import serve_bootstrap_status
 from dss.server.consensus.level_upgrader import LevelUpgrader
 from dss.server.consensus.wall_clock import WallClock
@@ -67,6 +67,9 @@ class QueueRole(RaftRole):
     def known_nodes(self) -> NodeConfig:
         return self._view.nodes()
 
+    def on_cache_peers(self, peers: tuple[NodeSpec, ...]) -> None:
+        self._view.set_cache_peers(peers)
+
     def status(self) -> node_status.ServiceStatus:
         return node_status.queue_status(self.queues)
 
@@ -75,6 +78,7 @@ class QueueRole(RaftRole):
 
     async def end_waits(self) -> None:
         self.queues.polls.stop()
+        self.queues.waiters.stop()
 
     def _queue_alias(self, name: str) -> str | None:
         """Return a label that is the same on every node, and reveals nothing about the name.
