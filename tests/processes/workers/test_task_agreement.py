@@ -171,11 +171,16 @@ class Steps:
         assert {task.message_id for task in unfinished} <= listed.keys(), self.trace
 
     def check_id(self, any_id, task, message_id, state):
-        for interface in self.interfaces:
-            status = interface.status(any_id)
+        statuses = {type(one).__name__: one.status(any_id) for one in self.interfaces}
+        task_id = task.id
+        # A record has only the digest of a framework's id, so only its message can tell that id.
+        has_message = "args" in statuses["Http"].get("task", {})
+        if not (any_id == task.id or has_message or self.site.kind.startswith("worker")):
+            task_id = statuses["Http"].get("task_id") and task.id
+        for interface, status in statuses.items():
             found = status["state"], status.get("id"), status.get("task_id")
-            context = f"{type(interface).__name__} about {any_id} of {task} after {self.trace}"
-            assert found == (state, message_id, task.id), context
+            context = f"{interface} about {any_id} of {task} after {self.trace}"
+            assert found == (state, message_id, task_id), context
 
     def reaches(self, task, state):
         """Wait until the task's id has this state, and note its message."""

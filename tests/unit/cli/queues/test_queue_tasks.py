@@ -6,6 +6,7 @@ import json
 import os
 import socket
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -15,6 +16,7 @@ from dss.base.task_formats import PREFIX_HEADER, celery_notifications
 from dss.celery.envelope import Envelope, encode
 from dss.cli.main import main
 from dss.client import Client, Reject, Worker, connect
+from dss.server.core.queues.commands import SetClock
 from helpers.clients.queue_stats import counts
 from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 
@@ -32,6 +34,8 @@ def with_dss(
             code = await asyncio.to_thread(main, ["queue", *words, "--endpoints", setting.urls[0]])
             return code, *capsys.readouterr()
 
+        for number in setting.world.queue_groups():
+            setting.world.apply(number, [SetClock(round(1_000 * time.time()))])
         async with connect(setting.urls, name="billing") as client:
             await scenario(dss, client)
 

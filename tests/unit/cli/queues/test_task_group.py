@@ -106,8 +106,8 @@ def test_status__describes_a_waiting_a_failed_and_an_invented_task(with_jobs):
             code, out, err = await jobs.dss("task", name, "invented", "--json")
             assert (code, json.loads(out)) == (1, {"state": "unknown"})
             assert json.loads(err)["code"] == "unknown_task"
-        code, _, err = await jobs.dss("task", "rerun", "invented")
-        assert (code, "unknown" in err) == (1, True)
+        code, _, err = await jobs.dss("task", "rerun", "invented", "--json")
+        assert (code, json.loads(err)["code"]) == (1, "not_stored")
 
     with_jobs(scenario)
 
