@@ -69,7 +69,7 @@ def patches() -> Iterator[Patch]:
 
 
 def _start_result(lookup: Lookup) -> Span:
-    task = lookup._tasks[0]
+    task = lookup.tasks[0]
     attributes = attributes_of(task.queue, "result", None) | {TASK_NAME: task.name}
     return spans.start(f"result {task.queue}", SpanKind.CLIENT, attributes)
 

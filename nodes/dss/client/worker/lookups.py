@@ -77,7 +77,7 @@ class Lookup:
         queues: the queues that may have the task, besides that of its outbox's row.
     """
 
-    __slots__ = ("_client", "_id", "_known", "_outboxes", "_queues", "_tasks")
+    __slots__ = ("_client", "_id", "_known", "_outboxes", "_queues", "tasks")
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Lookup:
     ) -> None:
         self._client = client
         self._id = task_lookups.checked_id(task_id)
-        self._tasks = tasks
+        self.tasks = tasks
         self._queues = queues
         self._outboxes = outboxes
         self._known: _Sighting | None = None
@@ -113,7 +113,7 @@ class Lookup:
 
     async def cancel(self, wait: Duration | None) -> TaskStatus:
         check_wait(wait)
-        if len(self._tasks) == len(self._queues) == 1 and not is_outbox_id(self._id):
+        if len(self.tasks) == len(self._queues) == 1 and not is_outbox_id(self._id):
             seen = _Sighting(self._queues[0], _UNKNOWN, self._id)  # The node checks the name.
         else:
             seen = await self._find()
@@ -149,7 +149,7 @@ class Lookup:
         return stored
 
     def _subject(self) -> str:
-        return f"task {self._tasks[0].name!r}, id {self._id},"
+        return f"task {self.tasks[0].name!r}, id {self._id},"
 
     def _error_for(self, response: dict[str, Any], wait_s: float, *, is_relayed: bool) -> Exception:
         state, task = response["state"], self._subject()
@@ -240,7 +240,7 @@ class Lookup:
 
     async def _in_queue(self, queue: str, known_id: str, op: str = "task.status") -> _Sighting:
         response = await self._request(op, queue, self._named(known_id))
-        if len(self._tasks) != 1 and self._is_foreign(response, known_id):
+        if len(self.tasks) != 1 and self._is_foreign(response, known_id):
             response = _UNKNOWN
         return _Sighting(queue, response, known_id)
 
@@ -282,8 +282,8 @@ class Lookup:
     def _named(self, known_id: str) -> dict[str, str]:
         """Return the arguments that name the task. No id makes a node search for another kind."""
         named = {"id": known_id, "by": "task" if is_own_id(known_id[:32]) else "message"}
-        if len(self._tasks) == 1:
-            name = self._tasks[0].name
+        if len(self.tasks) == 1:
+            name = self.tasks[0].name
             named["name"] = name if len(name) <= TASK_TEXT_CHARS_MAX else fitting_name(name)
         return named
 
@@ -295,14 +295,14 @@ class Lookup:
         if response.get("task_id") and not is_own_id(known_id[:32]):
             return True
         name = response.get("name") or (response.get("task") or {}).get("name")
-        names = {form for task in self._tasks for form in (task.name, fitting_name(task.name))}
+        names = {form for task in self.tasks for form in (task.name, fitting_name(task.name))}
         return name is not None and name not in names
 
     # --- the outcomes of 0.4.0 ----------------------------------------------------------------
 
     async def _status_of(self, seen: _Sighting) -> TaskStatus:
         response = seen.response
-        has_results = any(task.retry_policy.result_ttl for task in self._tasks)
+        has_results = any(task.retry_policy.result_ttl for task in self.tasks)
         is_undecided = response["state"] in (TaskState.UNKNOWN, TaskState.ACKNOWLEDGED)
         if seen.id is not None and has_results and is_undecided:
             response = await self._completed(seen.queue, seen.id, response, "task.status")

@@ -209,7 +209,7 @@ def test_call_in_a_thread_without_any_event_loop__raises_however_it_is_written()
 
 def test_send_while_the_clients_event_loop_is_not_running__raises() -> None:
     async def connected() -> Client:
-        return await connect("127.0.0.1:1").__aenter__()
+        return await connect("http://127.0.0.1:1").__aenter__()
 
     with asyncio.Runner() as runner:
         client = runner.run(connected())
