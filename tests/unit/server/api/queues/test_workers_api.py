@@ -139,7 +139,7 @@ def test_promotion__ends_delays_and_retries_but_keeps_pauses_and_order():
 def test_interruption__hits_only_the_named_attempt():
     async def scenario(setting, client, queue):
         async with working(client) as hang:
-            target, other = await hang.send(True), await hang.send()
+            target, other = [(await hang.status(await hang.send(one))).id for one in (True, False)]
             await asyncio.sleep(0.3)
             assert await interrupt(setting, {"id": target, "deliveries": 1}) == "not_running"
             assert await interrupt(setting, {"id": target, "deliveries": 2}) == "interrupted"
@@ -155,7 +155,7 @@ def test_interruption__hits_only_the_named_attempt():
 def test_attempt_that_has_lost_its_lease__is_not_interrupted(monkeypatch):
     async def scenario(setting, client, queue):
         async with working(client) as hang:
-            delivery = {"id": await hang.send(), "deliveries": 1}
+            delivery = {"id": (await hang.status(await hang.send())).id, "deliveries": 1}
             await until(partial(listed, setting, "running"))
             monkeypatch.setattr(heartbeat.Leases, "is_certainly_leased", lambda *_: False)
             await asyncio.sleep(0.1)
