@@ -368,7 +368,7 @@ class PartitionModel:
         expected.attempts, expected.deliveries = message.failed, message.deliveries
         # An alias follows its survivor's kind, so it guarantees nothing if there is none.
         queue.tasks.add(expected, (sequence, *message.keys) if task else (sequence,))
-        self.just_recorded += [(queue, wanted) for wanted in (sequence, *message.keys)]
+        self.just_recorded += [(queue, sequence), *((queue, key) for key in message.keys)]
 
     def _end(
         self, queue: QueueModel, sequence: int, message: ModelMessage, ending: Ending, at_ms: int
@@ -835,7 +835,8 @@ class PartitionModel:
             current[sequence] = position
             is_stopped = isinstance(command, Start) and command.before_start and message.cancelled
             cancelled += [position] * is_stopped
-            if is_stopped or getattr(command, "unstarted", False):
+            has_run = isinstance(command, Release) and (command.snoozed or command.interrupted)
+            if is_stopped or (getattr(command, "unstarted", False) and not has_run):
                 for amount in queue.flow.refund(sequence, message.key, self.now_ms):
                     self.counts["full_refunds" if amount == 1 else "late_refunds"] += 1
         stale = list(cancelled)
@@ -934,7 +935,7 @@ class PartitionModel:
             self._return(queue, sequence, 0)
         elif isinstance(command, Extend):
             is_start = isinstance(command, Start)
-            message.at_most_once |= is_start and command.at_most_once
+            message.at_most_once |= isinstance(command, Start) and command.at_most_once
             message.until_ms = self.now_ms + command.visibility_ms
             message.draining |= command.draining
             if (is_start or command.started or command.draining) and message.unstarted:

@@ -83,6 +83,9 @@ class QueuePlan:
             "page_groups.SCANNED_FINGERPRINTS_MAX": self.scanned_fingerprints_max,
             "page_groups.BUCKET_BITS": 2,
             "page_groups.TAG_BITS": self.tag_bits,
+            "task_rows.SCANNED_BLOCKS": self.group_pages,
+            "task_rows.BUCKETS": 4,
+            "task_rows.TAG_BITS": min(2, self.tag_bits),
             "retention.TRIM_PAGES_MAX": self.sweep_items_max,
             "retention.SWEEP_ITEMS_MAX": self.sweep_items_max,
         }

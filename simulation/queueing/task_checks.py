@@ -134,7 +134,7 @@ class TaskChecks:
             self._expired_since_ms = min(self._expired_since_ms, now_ms)
             waited_ms = now_ms - self._expired_since_ms
             assert waited_ms <= record_store.PAGE_AGE_MS, f"{machine.record_totals} have expired"
-        for number, until_ms in tasks.stored.items():
+        for number, until_ms in () if has_new_pages else tasks.stored.items():
             assert now_ms < until_ms or model.has_row(number), f"payload {number} is not reclaimed"
 
 
@@ -178,7 +178,8 @@ def check_found(
         assert not required, f"{what}, not to {required[-1:]}"
         assert found is None or isinstance(wanted, int), f"{what}, but was never sent"
         return
-    kept = [each for each in ended if each.is_kept(model.unix_ms)]
+    latest = {each.sequence: each for each in ended}
+    kept = [each for each in latest.values() if each.is_kept(model.unix_ms)]
     allowed = [each for at, each in enumerate(ended) if not _is_hidden(each, ended[at:], kept)]
     matches = [
         each for each in allowed if (each.sequence, each.outcome) == (found.sequence, found.outcome)

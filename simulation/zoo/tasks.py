@@ -8,7 +8,7 @@ from unittest import mock
 from msgspec.structs import replace
 
 from dss.server.core.machine import Result
-from dss.server.core.queues import record_store, task_lookup, task_snapshots
+from dss.server.core.queues import page_groups, record_store, task_lookup, task_records, task_snapshots
 from dss.server.core.queues.blocks import LATE_RECEIPT, LEASE_KIND
 from dss.server.core.queues.commands import Redrive, Start, TrimRecords
 from dss.server.core.queues.endings import SUCCEEDED, Ending
@@ -27,7 +27,7 @@ from simulation.zoo.queueing import after_restore
 @contextlib.contextmanager
 def fingerprint_stands_for_the_key() -> Iterator[None]:
     """Planted bug: a lookup takes any record of a candidate page, and does not compare its key."""
-    original = task_lookup.records_in
+    original = task_records.records_in
 
     def broken(page: list[bytes], wanted: bytes | int) -> Any:
         return original(page, wanted) or list(map(decode_record, page[:1]))
@@ -39,7 +39,7 @@ def fingerprint_stands_for_the_key() -> Iterator[None]:
 @contextlib.contextmanager
 def lookup_reads_only_one_page() -> Iterator[None]:
     """Planted bug: a lookup gives up if the newest candidate page is a collision."""
-    original = task_lookup.candidate_pages
+    original = page_groups.candidate_pages
 
     def broken(*arguments: Any) -> list[int]:
         return list(original(*arguments))[:1]
@@ -64,7 +64,7 @@ def dropped_page_shifts_the_fingerprints() -> Iterator[None]:
 @contextlib.contextmanager
 def first_run_stands_for_a_repeated_id() -> Iterator[None]:
     """Planted bug: a lookup reports the oldest record of an id, and so hides a rerun's outcome."""
-    original = task_lookup.candidate_pages
+    original = page_groups.candidate_pages
 
     def broken(*arguments: Any) -> list[int]:
         return sorted(original(*arguments))
@@ -119,7 +119,11 @@ def redrive_to_another_queue_leaves_no_record() -> Iterator[None]:
 def result_is_kept_for_the_shortest_time() -> Iterator[None]:
     """Planted bug: a record ignores its result's TTL."""
     original = record_store.retention_ms
-    with mock.patch.object(record_store, "retention_ms", lambda ttl_ms: original(0)):
+
+    def broken(result_ttl_ms: int) -> int:
+        return original(0)
+
+    with mock.patch.object(record_store, "retention_ms", broken):
         yield
 
 
@@ -138,7 +142,7 @@ def page_expires_with_its_first_record() -> Iterator[None]:
 @contextlib.contextmanager
 def results_count_as_optional() -> Iterator[None]:
     """Planted bug: the leader drops results early to make room."""
-    with mock.patch.object(record_store, "class_of", lambda ttl_ms: record_store.OPTIONAL):
+    with mock.patch.object(record_store, "class_of", return_value=record_store.OPTIONAL):
         yield
 
 
@@ -218,7 +222,7 @@ def tombstone_survives_a_rerun() -> Iterator[None]:
 def tombstone_ends_during_the_lease() -> Iterator[None]:
     """Planted bug: a tombstone's time counts from the cancellation, not from the lease's end."""
     with (
-        mock.patch.object(QueueMachine, "_has_marked_lease", lambda *_: False),
+        mock.patch.object(QueueMachine, "_has_marked_lease", return_value=False),
         mock.patch.object(QueueMachine, "_renew_tombstones"),
     ):
         yield
@@ -268,7 +272,7 @@ def lost_task_moves_to_the_dead_letter_queue() -> Iterator[None]:
 @contextlib.contextmanager
 def late_ack_is_stale() -> Iterator[None]:
     """Planted bug: a worker that has only stalled loses its success."""
-    with mock.patch.object(QueueMachine, "_ack_late", lambda *_: False):
+    with mock.patch.object(QueueMachine, "_ack_late", return_value=False):
         yield
 
 
@@ -309,7 +313,7 @@ def late_ack_undoes_a_redrive() -> Iterator[None]:
 @contextlib.contextmanager
 def files_do_not_keep_pages() -> Iterator[None]:
     """Planted bug: the files keep only the payloads that rows need."""
-    with mock.patch.object(task_snapshots, "saved_payloads", lambda saved: iter(())):
+    with mock.patch.object(task_snapshots, "saved_payloads", return_value=()):
         yield
 
 
