@@ -98,10 +98,9 @@ def test_warm_shutdown_outlasts_the_lease__the_task_stays_leased_and_succeeds(la
     assert (states, lab.runs()) == (["succeeded", "waiting"], {"running": 1})
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
-def test_cold_shutdown__makes_a_dead_letter_of_the_killed_task(lab, pool):
+def test_cold_shutdown__makes_a_dead_letter_of_the_killed_task(lab):
     killed = lab.task("gated", "killed").delay()
-    worker = lab.worker("-c", "1", pool=pool)
+    worker = lab.worker("-c", "1")
     lab.wait_for_run("killed")
     worker.send_signal(signal.SIGQUIT)
     worker.wait(TIMEOUT_S)
@@ -121,6 +120,20 @@ def test_cold_shutdown_cannot_stop_a_thread__its_task_stays_leased_and_succeeds(
     open_gate(lab)
     worker.wait(TIMEOUT_S)
     assert (lab.queue().status(result.id).state, counts(lab)) == ("succeeded", {})
+
+
+@pytest.mark.parametrize("pool", ["gevent", "solo"])
+def test_cold_shutdown_signal_hits_any_code__the_task_ends_and_is_not_requeued(lab, pool):
+    result = lab.task("gated", "running").delay()
+    worker = lab.worker(pool=pool)
+    lab.wait_for_run("running")
+    worker.send_signal(signal.SIGQUIT)
+    wait_until("it stops", lambda: "Hitting Ctrl+C again" in lab.output(worker), TIMEOUT_S)
+    open_gate(lab)
+    worker.wait(TIMEOUT_S)
+    *_, status = lab.queue().watch(result.id)
+    assert status.state == ("succeeded" if result.state == "SUCCESS" else "failed")
+    assert (counts(lab).keys() <= {"dead"}, lab.runs()) == (True, {"running": 1})
 
 
 @pytest.mark.parametrize("pool", POOLS)
