@@ -216,8 +216,7 @@ class _Backlog:
 
 
 async def worker(urls: Urls) -> AsyncIterator[Workload]:
-    backlog = _Backlog(lambda: asyncio.run_coroutine_threadsafe(task.send(VALUE), loop).result())
-    loop = asyncio.get_running_loop()
+    backlog = _Backlog(lambda: task.send_blocking(VALUE))
     async with connect(urls["queue"]) as client:
         await client.queue("tasks").create()
         worker = Worker(client, queue="tasks")
