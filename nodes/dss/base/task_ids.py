@@ -19,8 +19,9 @@ KIND_HEADER: Final = "dss-task"
 RETRY_HEADER: Final = "dss-retry"
 """Marks the message in which a running task sends itself again. A cancellation includes it."""
 
+DIRECT_ORIGIN: Final = "0"
 OUTBOX_ORIGIN: Final = "7"
-"""The 13th digit of an id from an outbox. The rows of 0.4.0, whose ids are UUIDv7s, have it too."""
+"""The 13th digit of an id, for a task that is sent at once, and for one that awaits a commit."""
 
 NAME_CHARS_MAX: Final = 256
 """A longer name is replaced with its start and a digest."""
@@ -56,7 +57,7 @@ def parse_kind(header: str) -> TaskKind | None:
     return TaskKind(found[1], int(found[2]), found[3])  # type: ignore[arg-type]
 
 
-def new_task_id(origin: str = "0") -> str:
+def new_task_id(origin: str = DIRECT_ORIGIN) -> str:
     """Return 32 hexadecimal digits: the time, which keeps an index dense, `origin`, and 76 random
     bits.
     """
@@ -69,8 +70,11 @@ def queue_tag(queue: str) -> str:
 
 
 def is_outbox_id(text: str) -> bool:
-    """Return True for the id of an outbox's row, whose task may not have reached its queue yet."""
-    return text[12:13] == OUTBOX_ORIGIN and is_own_id(text)
+    """Return True for an id whose task may not have reached its queue yet.
+
+    In the rows of 0.4.0, the origin is random. So an id for which this is False may have a row too.
+    """
+    return text[12:13] != DIRECT_ORIGIN and is_own_id(text)
 
 
 def is_own_id(text: str) -> bool:

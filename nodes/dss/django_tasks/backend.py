@@ -15,7 +15,7 @@ from django.utils.json import normalize_json
 from dss.base.errors import Invalid
 from dss.base.redaction import conceal, scrubbed
 from dss.base.task_formats import DJANGO_HEADER
-from dss.base.task_ids import TaskKind, fitting_name, is_outbox_id, new_task_id, queue_tag
+from dss.base.task_ids import TaskKind, fitting_name, new_task_id, queue_tag
 from dss.client.checks import Duration
 from dss.client.json_text import json_text
 from dss.client.queues.settings import check_queue_settings
@@ -193,8 +193,8 @@ class DssBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no types
 
     def _find(self, result_id: str) -> Record | None:
         row = None
-        if self._outbox is not None and is_outbox_id(row_id := result_id[:ROW_ID_CHARS]):
-            row = self._outbox._visible_row(row_id)  # It may be in this thread's transaction.
+        if self._outbox is not None:  # The row may be in this thread's own transaction.
+            row = self._outbox._visible_row(result_id[:ROW_ID_CHARS])
         if row is not None and row.state == rows.PENDING:
             return record_of_row(row)
         record = self.client.run(lambda aio: find(aio, result_id, self.queues, row))

@@ -72,8 +72,13 @@ async def find(
             if tag and not queues and len(_queues_by_tag) < QUEUES_MAX:
                 _queues_by_tag[tag] = queue
             call = _call_in_response(found.body, result_id)
-            if call is not None or tag or found.body.get("task_id"):
-                return await _record(client, result_id, queue, found, call)
+            if (
+                call is None
+                and not tag
+                and (old := await _find_old(client, result_id, queues, row))
+            ):
+                return old
+            return await _record(client, result_id, queue, found, call)
     return None if tag else await _find_old(client, result_id, queues, row)
 
 

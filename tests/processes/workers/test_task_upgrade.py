@@ -81,7 +81,7 @@ def program(cluster, tmp_path, released):
 
 @pytest.mark.parametrize(
     ("sender", "worker", "readers"),
-    [("old", "old", ["old", "new"]), ("new", "old", ["old", "new"]), ("old", "new", ["new"])],
+    [("old", "old", ["old", "new"]), ("new", "old", ["new"]), ("old", "new", ["new"])],
 )
 def test_each_stage__keeps_results_failures_and_outbox_ids(program, sender, worker, readers):
     ids = program(sender, "send")

@@ -95,6 +95,10 @@ class Lookup:
         self._known: _Sighting | None = None
         """Where a queue had the task at the previous lookup of a watcher."""
 
+    @property
+    def _may_have_row(self) -> bool:
+        return bool(self._outboxes) and is_own_id(self._id)
+
     # --- the operations -----------------------------------------------------------------------
 
     async def status(self) -> TaskStatus:
@@ -113,7 +117,7 @@ class Lookup:
 
     async def cancel(self, wait: Duration | None) -> TaskStatus:
         check_wait(wait)
-        if len(self.tasks) == len(self._queues) == 1 and not is_outbox_id(self._id):
+        if len(self.tasks) == len(self._queues) == 1 and not self._may_have_row:
             seen = _Sighting(self._queues[0], _UNKNOWN, self._id)  # The node checks the name.
         else:
             seen = await self._find()
@@ -128,7 +132,7 @@ class Lookup:
 
     async def result(self, wait_s: float) -> StoredValue:
         """Wait for the task's end, and return its result. Raise as `Task.result` does."""
-        if is_outbox_id(self._id):
+        if self._outboxes or is_outbox_id(self._id):
             queue, response, known_id, *_ = await self._relayed_end(wait_s)
         else:
             known_id = self._id
@@ -180,10 +184,14 @@ class Lookup:
         while True:
             try:
                 seen = await wait_in(self._queues[0], self._id)
-                if seen.response["state"] == TaskState.UNKNOWN:
+                if seen.response["state"] == TaskState.UNKNOWN and self._may_have_row:
                     seen = await self._in_outboxes("task.result") or seen
                     if seen.id is not None and seen.response["state"] != TaskState.UNKNOWN:
-                        return await wait_in(seen.queue, seen.id)
+                        seen = await wait_in(seen.queue, seen.id)
+                        if seen.response["state"] != TaskState.UNKNOWN:
+                            return seen
+                        # Only its row leads to a task of 0.4.0 that has ended meanwhile.
+                        seen = await self._in_outboxes("task.result") or seen
             except (Indeterminate, *RETRYABLE):
                 if clock_s() >= deadline_s:
                     raise
@@ -204,8 +212,10 @@ class Lookup:
 
     async def _find(self) -> _Sighting:
         if (known := self._known) is not None and known.id is not None:
-            return await self._in_queue(known.queue, known.id)
-        if not (self._outboxes and is_outbox_id(self._id)):
+            seen = await self._in_queue(known.queue, known.id)
+            if seen.response["state"] != TaskState.UNKNOWN:
+                return seen
+        if not self._may_have_row:
             seen = await self._in_queues()
         else:
             try:
