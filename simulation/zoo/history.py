@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dss.server.core.machine import Result
 from dss.server.core.payloads import LivePayloads
-from dss.server.core.queues import snapshots
+from dss.server.core.queues import snapshots, task_snapshots
 from dss.server.core.queues.blocks import OUTCOME
 from dss.server.core.queues.commands import Cancel, TrimHistory
 from dss.server.core.queues.endings import DELETED, FAILED, TTL_EXPIRED, Ending, RecentEndings
@@ -69,9 +69,11 @@ def cancelled_message_keeps_its_key() -> Iterator[None]:
     """Planted bug: a cancellation does not unblock the next message with the same key."""
     original = QueueMachine._end_cancelled
 
-    def broken(self: QueueMachine, queue: Queue, record: Record, *rest: Any) -> None:
+    def broken(
+        self: QueueMachine, queue: Queue, record: Record, *rest: Any, **options: Any
+    ) -> None:
         with mock.patch.object(QueueMachine, "_activate"):
-            original(self, queue, record, *rest)
+            original(self, queue, record, *rest, **options)
 
     with mock.patch.object(QueueMachine, "_end_cancelled", broken):
         yield
@@ -82,9 +84,11 @@ def cancelled_lease_wakes_nobody() -> Iterator[None]:
     """Planted bug: the end of a cancelled lease frees its slot, but wakes no consumer."""
     original = QueueMachine._end_cancelled
 
-    def broken(self: QueueMachine, queue: Queue, record: Record, *rest: Any) -> None:
+    def broken(
+        self: QueueMachine, queue: Queue, record: Record, *rest: Any, **options: Any
+    ) -> None:
         before = dict(self._became_ready)
-        original(self, queue, record, *rest)
+        original(self, queue, record, *rest, **options)
         if record.state == LEASED:
             self._became_ready = before
 
@@ -154,11 +158,13 @@ def dead_letter_is_also_in_the_history() -> Iterator[None]:
     """Planted bug: a message that fails has two states, and three after a redrive."""
     original = QueueMachine._dead_letter
 
-    def broken(self: QueueMachine, queue: Queue, record: Record, *rest: Any) -> None:
+    def broken(
+        self: QueueMachine, queue: Queue, record: Record, *rest: Any, **options: Any
+    ) -> None:
         if queue.settings.history_ms and not queue.history.find(record.sequence):
             row = queue.messages.row(record.sequence)
             self._retire(queue, queue.messages, row, Ending(FAILED), self._log_ms)
-        original(self, queue, record, *rest)
+        original(self, queue, record, *rest, **options)
 
     with mock.patch.object(QueueMachine, "_dead_letter", broken):
         yield
@@ -215,7 +221,9 @@ def history_loses_its_payloads() -> Iterator[None]:
             return original(data)
         state = snapshots._decode(data)
         indexes = [index for queue in state.queues for index in (queue.messages, queue.dead)]
-        return snapshots.LiveBlocks(state.spilled, (b for index in indexes for b in index.blocks))
+        blocks = (block for index in indexes for block in index.blocks)
+        records = task_snapshots.saved_payloads(state.tasks) if state.tasks else ()
+        return snapshots.LiveBlocks(state.spilled, blocks, records)
 
     with mock.patch.object(snapshots.LiveBlocks, "of_snapshot", broken):
         yield

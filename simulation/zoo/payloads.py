@@ -10,6 +10,7 @@ from dss.server.core.queues import receives
 from dss.server.core.queues.commands import Delivered, Message
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.snapshots import LiveBlocks
+from dss.server.core.queues.task_snapshots import live_payloads
 from dss.server.engine import payload_files
 from dss.server.engine.group import Group
 from dss.server.engine.payload_builder import BuildDone, FileBuilder
@@ -154,7 +155,8 @@ def dead_letters_lose_their_payloads() -> Iterator[None]:
         if snapshot is not None:
             return original(self, snapshot)
         blocks = (block for queue in self._queues.values() for block in queue.messages.blocks)
-        return LiveBlocks(self.payloads.spilled, (block.pack() for block in blocks))
+        records = live_payloads(self.records)
+        return LiveBlocks(self.payloads.spilled, (block.pack() for block in blocks), records)
 
     with mock.patch.object(QueueMachine, "live_payloads", broken):
         yield

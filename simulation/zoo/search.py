@@ -99,6 +99,8 @@ def finds(bug: str, seed: int) -> str | None:
         except BROKEN_PATCH_ERRORS:
             raise
         except Exception as error:
+            if isinstance(error, TypeError) and "argument" in str(error):
+                raise  # The patch no longer has the signature of the function that it replaces.
             return f"{type(error).__name__}: {error}".splitlines()[0]
     return None
 

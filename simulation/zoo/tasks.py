@@ -8,7 +8,13 @@ from unittest import mock
 from msgspec.structs import replace
 
 from dss.server.core.machine import Result
-from dss.server.core.queues import page_groups, record_store, task_lookup, task_records, task_snapshots
+from dss.server.core.queues import (
+    page_groups,
+    record_store,
+    task_lookup,
+    task_records,
+    task_snapshots,
+)
 from dss.server.core.queues.blocks import LATE_RECEIPT, LEASE_KIND
 from dss.server.core.queues.commands import Redrive, Start, TrimRecords
 from dss.server.core.queues.endings import SUCCEEDED, Ending
