@@ -428,7 +428,9 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         assert totals.memory == sum(queue.memory for queue in queues), context
         assert totals.overhead == sum(queue.overhead for queue in queues), context
         for queue in queues:
-            assert queue.is_allocated or (queue.is_empty and queue.counters == _UNUSED), context
+            # A tombstone or a hold does not need the queue's other tables.
+            is_unused = queue.memory == queue.tasks.memory and queue.counters == _UNUSED
+            assert queue.is_allocated or (is_unused and not queue.history), context
         histories = [queue.history.totals for queue in queues]
         assert self.history_totals.messages == sum(one.messages for one in histories), context
         assert self.history_totals.memory == sum(one.memory for one in histories), context

@@ -10,7 +10,7 @@ feature level 8.
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -53,10 +53,10 @@ class Page(NamedTuple):
     """How many payloads of messages its records keep."""
 
 
-def fingerprint(wanted: bytes | int) -> int:
-    """Return the fingerprint of a key or a sequence number."""
-    data = _SEQUENCE.pack(wanted) if isinstance(wanted, int) else wanted
-    return crc32(data) >> 32 - BUCKET_BITS - TAG_BITS
+def fingerprints_of(names: Iterable[bytes]) -> list[int]:
+    """Return the fingerprints of keys and of packed sequence numbers."""
+    shift = 32 - BUCKET_BITS - TAG_BITS
+    return [digest >> shift for digest in map(crc32, names)]
 
 
 def pack_kept(heads: Sequence[RecordHead]) -> bytes:
@@ -121,21 +121,19 @@ class PageGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def with_page(self, page: Page, heads: Sequence[RecordHead]) -> PageGroup:
         """Return this group, which must not be full, with one more page."""
-        wanted: list[bytes | int] = [
-            KEY_HALVES.pack(head.key_high, head.key_low) for head in heads if head.framework
-        ]
+        highs = [head.key_high for head in heads if head.framework]
+        lows = [head.key_low for head in heads if head.framework]
         low, high = page.low, page.high
-        wanted += [
-            head.sequence
-            for head in heads
-            if not low <= head.sequence <= high and head.outcome != ALIAS
-        ]
+        endings = [head.sequence for head in heads if head.outcome != ALIAS]
+        outside = [sequence for sequence in endings if not low <= sequence <= high]
+        wanted = fingerprints_of(map(KEY_HALVES.pack, highs, lows, strict=True))
+        wanted += fingerprints_of(map(_SEQUENCE.pack, outside))
         group = PageGroup(
             self.dropped,
             min(self.low, low),
             self.pages + _PAGE.pack(*page),
             self.kept + pack_kept(heads),
-            self.fingerprints + struct.pack(f"<{len(wanted)}I", *map(fingerprint, wanted)),
+            self.fingerprints + struct.pack(f"<{len(wanted)}I", *wanted),
             self.owners + bytes((self.dropped + self.page_count,)) * len(wanted),
         )
         is_large = len(group.owners) > SCANNED_FINGERPRINTS_MAX
@@ -175,7 +173,7 @@ class PageGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def candidate_pages(groups: Sequence[PageGroup], wanted: bytes | int) -> Iterator[int]:
     """Yield the sequence numbers of the pages that may have a record of `wanted`, newest first."""
-    value = fingerprint(wanted)
+    [value] = fingerprints_of([_SEQUENCE.pack(wanted) if isinstance(wanted, int) else wanted])
     bucket, tag = divmod(value, 1 << TAG_BITS)
     whole = value.to_bytes(4, "little")
     short = tag.to_bytes(2, "little")

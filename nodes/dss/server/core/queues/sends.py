@@ -42,7 +42,6 @@ from dss.server.core.queues.records import (
     key_hash,
 )
 from dss.server.core.queues.sizes import metadata_size
-from dss.server.core.queues.task_records import KEY_HALVES
 from dss.server.core.queues.task_rows import task_of
 from dss.server.core.queues.timers import NEVER_MS
 from dss.server.core.queues.unique import unique_hash
@@ -60,7 +59,6 @@ _STATE_COLUMNS: Final = (
 )  # fmt: skip
 """The columns that determine a new row's state. The key matters only in an ordered queue."""
 _READY: Final = bytes((blocks.READY_CODE,))
-_NO_TASK_KEY: Final = bytes(KEY_HALVES.size)
 _delay_ms: Final = attrgetter("delay_ms")
 
 
@@ -74,22 +72,6 @@ def _option_columns(items: Sequence[MessageWithOptions]) -> _Columns:
                 blocks.PRIORITY: [each.priority for each in items],
             }
     return {}
-
-
-def _task_columns(queue: Queue, messages: Sequence[Message]) -> _Columns:
-    """Return the keys and kinds of messages, or no columns if none of them has a task id."""
-    tasks = list(map(task_of, messages))
-    if not any(tasks):
-        return {}
-    kinds = dict.fromkeys([task[1] for task in tasks if task])
-    numbers = {kind: queue.messages.tasks.number_of(kind) for kind in kinds}
-    keys = b"".join([task[0] if task else _NO_TASK_KEY for task in tasks])
-    highs, lows = zip(*KEY_HALVES.iter_unpack(keys), strict=True)
-    return {
-        blocks.TASK_HIGH: highs,
-        blocks.TASK_LOW: lows,
-        blocks.KIND: [numbers[task[1]] if task else 0 for task in tasks],
-    }
 
 
 class Sends(Partition):
@@ -220,7 +202,7 @@ class Sends(Partition):
         if has_headers or has_keys:
             columns[blocks.METADATA_SIZE] = list(map(metadata_size, messages))
         if has_headers and self.level >= TASK_RECORDS_LEVEL:
-            columns |= _task_columns(queue, messages)
+            columns |= queue.messages.tasks.columns_of(messages)
         queue.messages.append(self._initial_states(queue, columns), columns)
         if has_dead_headers:
             self._index_dead_headers(queue, sequences, messages)

@@ -114,6 +114,8 @@ def records_in(page: Sequence[bytes], wanted: bytes | int) -> Iterator[TaskRecor
     """Yield the records of a key, or the endings of a sequence number, newest first."""
     numbers = (wanted,) if isinstance(wanted, int) else KEY_HALVES.unpack(wanted)
     needle = b"".join(map(encode, numbers))
-    for record in map(decode_record, [encoded for encoded in reversed(page) if needle in encoded]):
-        if record.key == wanted or (record.sequence == wanted and record.outcome != ALIAS):
-            yield record
+    for encoded in reversed(page):
+        if needle in encoded:
+            record = decode_record(encoded)
+            if record.key == wanted or (record.sequence == wanted and record.outcome != ALIAS):
+                yield record

@@ -4,6 +4,8 @@ The hash table is derived from the rows, so a snapshot omits it. It also omits t
 which a lookup scans instead. A queue whose consumers keep up therefore never writes to it.
 """
 
+import re
+import struct
 from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,6 +26,8 @@ BUCKETS: Final = 4_096
 TAG_BITS: Final = 11
 """An entry has eight bytes: a sequence number, which is below 2**53, and these bits of the hash."""
 _ENTRY_BYTES: Final = 8
+_OWN_IDS: Final = re.compile("(?:[0-9a-f]{32} )*+")
+_NO_KEY: Final = bytes(KEY_HALVES.size)
 
 
 def task_of(message: Message) -> tuple[bytes, TaskKind] | None:
@@ -65,6 +69,30 @@ class TaskRows:
                 number = (number + 1) % 2**32
             self._define(number, kind)
         return number
+
+    def columns_of(self, messages: Sequence[Message]) -> dict[int, Sequence[int]]:
+        """Return the keys and kinds of rows that the caller adds next. See `task_of`."""
+        all_headers = [message.headers or {} for message in messages]
+        texts = [
+            headers[KIND_HEADER] if KIND_HEADER in headers and ID_HEADER in headers else ""
+            for headers in all_headers
+        ]
+        kinds = {text: text and parse_kind(text) for text in dict.fromkeys(texts)}
+        if not any(kinds.values()):
+            return {}
+        number_of = {text: self.number_of(kind) if kind else 0 for text, kind in kinds.items()}
+        numbers = [number_of[text] for text in texts]
+        rows = zip(all_headers, numbers, strict=True)
+        ids = [headers[ID_HEADER] if number else None for headers, number in rows]
+        joined = " ".join(filter(None, ids)) + " "
+        # Own ids spell their keys, so one call converts a whole batch.
+        is_spelled = all(ids) and joined.count(" ") == len(ids) and _OWN_IDS.fullmatch(joined)
+        if is_spelled:
+            keys = bytes.fromhex(joined)
+        else:
+            keys = b"".join([_NO_KEY if text is None else task_key(text) for text in ids])
+        halves = struct.unpack(f">{2 * len(ids)}Q", keys)
+        return {TASK_HIGH: halves[::2], TASK_LOW: halves[1::2], KIND: numbers}
 
     def renumbered(self, source: TaskRows, numbers: Sequence[int]) -> list[int]:
         """Do as `number_of` for the column KIND of rows that come from another index."""

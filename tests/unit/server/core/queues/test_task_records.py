@@ -109,6 +109,15 @@ def test_plain_message__gets_a_record_only_for_a_result_or_a_cancellation():
     assert bench.find("0" * 32) is None
 
 
+@pytest.mark.parametrize("other", ["b" * 32, "B" * 32, "", f"{'b' * 32} {'c' * 32}", "b" * 31, "é"])
+def test_batch__indexes_each_form_of_id_like_a_single_send(other):
+    bench = TaskBench()
+    first = bench.put("0" * 32, other, "a" * 32)
+    assert [bench.find(name).sequence - first for name in ("0" * 32, other, "a" * 32)] == [0, 1, 2]
+    bench.put("d" * 32, kind="malformed")
+    assert (bench.find("d" * 32), bench.machine.unindexed("jobs")) == (None, 1)
+
+
 def test_below_level_8__a_task_is_an_unindexed_message_and_new_commands_are_refused():
     bench = Bench()
     bench.do(c.Send("jobs", 1, (task("a"),)))
@@ -469,6 +478,15 @@ def test_tombstone__does_not_cancel_the_retries_of_a_new_run(how):
             else c.SetTombstones("jobs", (task_key("a"),), True)
         )
     assert bench.find(bench.put("a", kind=CELERY, retry=True)).outcome is None
+
+
+@pytest.mark.parametrize("settings", [{}, {"fair": True}], ids=str)
+def test_tombstone__works_in_a_partition_that_has_never_had_a_message(settings):
+    bench = TaskBench(**settings)
+    bench.do(c.CancelTasks("jobs", keys=(task_key("a"),)))
+    bench.do(c.HoldDeliveries("jobs", 1, 1_000))
+    bench.put("a", kind=CELERY, retry=True)
+    assert bench.find("a").outcome == CANCELLED
 
 
 def test_holds__stop_deliveries_until_each_has_ended_or_expired():
