@@ -29,7 +29,7 @@ from simulation.queueing.users import User
 RESTORE_EVERY: Final = 23
 OUTAGE_EVERY: Final = 300
 """Both are numbers of log entries."""
-ENTRIES_PER_S: Final = 150
+ENTRIES_PER_S: Final = 100
 """Converts the duration of a seed to the length of a `TaskRun`."""
 
 
@@ -134,6 +134,7 @@ class TaskRun:
             restore_users.restorer,
         )  # fmt: skip
         direct.start([*(user(load) for user in plain), *task_users.everyone(load)])
+        direct.start(task_users.worker(load) for _ in range(4))
         if direct.plan.flow_control:
             direct.start(flow_users.everyone(load))
         if direct.plan.history:

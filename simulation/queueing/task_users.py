@@ -21,6 +21,7 @@ from dss.server.core.queues.commands import (
     Message,
     MessageWithOptions,
     Receive,
+    Redrive,
     RefuseResults,
     Reject,
     RejectWithResults,
@@ -168,13 +169,36 @@ def worker(load: QueueWorkload) -> User:
             continue
         receipts = tuple((one.sequence, one.receipt_number) for one in taken)
         yield rng.uniform(0.0, 80.0)
+        if rng.random() < 0.15:
+            yield from _cancel_meanwhile(load, queue, taken[0])
         if rng.random() < 0.8:
             before_start, at_most_once = rng.random() < 0.8, rng.random() < 0.5
             yield Start(
                 queue, receipts, LEASE_MS, before_start=before_start, at_most_once=at_most_once
             )
         yield rng.uniform(0.0, LEASE_MS) * rng.choice([0.5, 0.5, 3.0])
+        if rng.random() < 0.2:  # An administrator finds the lost task before its worker resumes.
+            yield Redrive(queue, (taken[0].sequence,))
         yield from _end_attempt(load, queue, taken, receipts)
+
+
+def _cancel_meanwhile(load: QueueWorkload, queue: str, running: Delivered) -> User:
+    """Cancel a leased task. At times let it outlast its tombstone, or rerun it, and then retry."""
+    rng, tombstone_ms = load.rng, load.model.tasks.tombstone_ms
+    yield CancelTasks(queue, (running.sequence,))
+    if rng.random() < 0.5 or ID_HEADER not in (running.headers or {}):
+        return
+    if rng.random() < 0.5:
+        yield Extend(queue, ((running.sequence, running.receipt_number),), 2 * tombstone_ms)
+        yield rng.uniform(1.0, 3.5) * tombstone_ms
+    else:
+        yield _send_again(load, queue, running, {})
+    yield _send_again(load, queue, running, {RETRY_HEADER: "1"})
+
+
+def _send_again(load: QueueWorkload, queue: str, task: Delivered, further: dict[str, str]) -> Send:
+    headers = {name: (task.headers or {})[name] for name in (ID_HEADER, KIND_HEADER)}
+    return Send(queue, 1, (Message(load.next_body(), headers=headers | further),))
 
 
 def _end_attempt(
@@ -182,9 +206,8 @@ def _end_attempt(
 ) -> User:
     rng = load.rng
     results = _results(load, queue, receipts)
-    if rng.random() < 0.3 and ID_HEADER in (headers := taken[0].headers or {}):
-        own = {name: headers[name] for name in (ID_HEADER, KIND_HEADER)}
-        yield Send(queue, 1, (Message(load.next_body(), headers=own | {RETRY_HEADER: "1"}),))
+    if rng.random() < 0.3 and ID_HEADER in (taken[0].headers or {}):
+        yield _send_again(load, queue, taken[0], {RETRY_HEADER: "1"})
         yield rng.choice([0.0, 0.0, 150.0])  # The retry may end before this message does.
         yield Ack(queue, receipts[:1], ending=Ending(RETRIED))
         return
