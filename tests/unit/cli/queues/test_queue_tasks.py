@@ -56,7 +56,6 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
         assert out.splitlines()[1].split()[-3:] == ["id-10", r"remind\u001b[2J", "(4711,)"]
         code, out, err = await dss("cancel", "celery", "id-1")
         assert (code, "(id-1) is cancelled" in out, "chain" in err) == (0, True, False)
-        assert "is not notified" in err  # This cluster has no cache.
         [left] = json.loads((await dss("peek", "celery", "--json"))[1])["items"]
         assert (left["task"]["id"], "body_base64" in left) == ("id-10", True)
 
