@@ -63,6 +63,7 @@ class Http(Sdk):
         url = f"{self.url()}/queues/{quote(self.queue.name, safe='')}/{route}?{urlencode(query)}"
         reply = request(method, url, body, timeout=TIMEOUT_S)
         assert reply.status == 200, reply
+        assert not any(map(reply.body.get, ("not_notified", "not_deleted"))), reply
         return reply.body
 
     def naming(self, any_id):
@@ -107,7 +108,7 @@ class Cli(Sdk):
         line = ["task", command, self.queue.name, *words, "--json"]
         with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as err:
             cli.main([*line, "--endpoints", self.nodes.urls("queue")[0]])
-        assert out.getvalue(), err.getvalue()
+        assert err.getvalue() == ""
         return json.loads(out.getvalue())
 
     def status(self, any_id):
