@@ -141,7 +141,7 @@ async def celery_tasks(
     cluster: Cluster, client: Client, name: str, count: int
 ) -> tuple[Queue, list[str]]:
     """Fill a Celery queue with copies of a real task. Return it, and some of their task ids."""
-    with Celery(broker=f"dss://{cluster.endpoints()}".replace("http://", "")) as app:
+    with Celery(broker=cluster.queue[0].replace("http://", "dss://")) as app:
         first = await asyncio.to_thread(app.send_task, "invoice", (42,), queue=name)
     queue = client.queue(f"celery/{name}")
     await queue.create(max_length=count)

@@ -212,7 +212,7 @@ for name in ("default", f"{settings.MAIN}/{'long' * 40}"):
     run_until_empty(running, check=False, timeout=100)
     for sent, status, args in ((result, "SUCCESSFUL", [[1]]), (failed, "FAILED", [[2]])):
         ended = backend.get_result(sent.id)
-        assert (ended.status, ended.args, ended.attempts) == (status, args, 1)
+        assert (ended.status, ended.args, ended.attempts) == (status, args, 1), ended
         assert (ended.task.queue_name, ended.task.priority) == (name, 7)
         assert ended.enqueued_at == sent.enqueued_at and ended.worker_ids[0].endswith(f":{os.getpid()}")
         assert ended.last_attempted_at == ended.started_at <= ended.finished_at

@@ -194,6 +194,8 @@ class Lookup:
                         seen = await self._in_outboxes("task.result") or seen
             except (Indeterminate, *RETRYABLE):
                 if clock_s() >= deadline_s:
+                    if pending := await self._pending_row():
+                        return pending
                     raise
             else:
                 is_pending = seen.id is None and seen.response["state"] == TaskState.WAITING
@@ -222,10 +224,7 @@ class Lookup:
                 async with asyncio.timeout(NODES_S):
                     seen = await self._in_queues()
             except (TimeoutError, Indeterminate, *RETRYABLE):
-                pending = None
-                with suppress(DssError):
-                    pending = await self._pending_row()
-                if pending is not None:
+                if pending := await self._pending_row():
                     return pending
                 seen = await self._in_queues()
             if seen.response["state"] == TaskState.UNKNOWN:
@@ -261,8 +260,11 @@ class Lookup:
         return None
 
     async def _pending_row(self) -> _Sighting | None:
-        found = await self._row()
-        return self._of_row(*found) if found and found[1].state == PENDING else None
+        """Return the task's row if that shows its state, for use while the nodes are down."""
+        with suppress(DssError):
+            if (found := await self._row()) and found[1].state == PENDING:
+                return self._of_row(*found)
+        return None
 
     async def _in_outboxes(self, op: str) -> _Sighting | None:
         """Follow the id's row, if there is one."""
