@@ -414,10 +414,14 @@ class Partition:
         if tables.tombstones:
             self._renew_tombstones(queue, index, span)
         for sequence in filter(tables.merged.__contains__, sequences) if tables.merged else ():
-            record = index[sequence]
-            keep_ms = retention_ms(record.kind.result_ttl_ms if record.kind else 0)
-            expires_at_ms = self.unix_clock.unix_ms(self._log_ms) + keep_ms
-            tables.ended[sequence] = record.task_key or b"", expires_at_ms
+            self._end_aliases(queue, index[sequence], 0)
+
+    def _end_aliases(self, queue: Queue, record: Record, result_ttl_ms: int) -> None:
+        """Note that a message's aliases must become records, which last as long as its own."""
+        keep_ms = retention_ms(max(result_ttl_ms, record.kind.result_ttl_ms if record.kind else 0))
+        _, earlier_ms = queue.tasks.ended.get(record.sequence, (b"", 0))
+        expires_at_ms = max(earlier_ms, self.unix_clock.unix_ms(self._log_ms) + keep_ms)
+        queue.tasks.ended[record.sequence] = record.task_key or b"", expires_at_ms
 
     def _renew_tombstones(self, queue: Queue, index: MessageIndex, span: Span) -> None:
         """Restart the tombstones of the marked leases among rows that end."""
@@ -450,6 +454,10 @@ class Partition:
                 moved_to,
             )  # fmt: skip
             self.effort += span.end - span.start
+        if results and queue.tasks.merged:
+            for sequence, result in zip(span.values(SEQUENCE), results, strict=False):
+                if result is not None and sequence in queue.tasks.merged:
+                    self._end_aliases(queue, index[sequence], result.ttl_ms)
 
     def _record_alias(
         self, queue: Queue, key: bytes, sequence: int, survivor: bytes, expires_at_ms: int

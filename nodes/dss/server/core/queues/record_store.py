@@ -340,7 +340,7 @@ class RecordStore:
         """Call `close` for each full page."""
         # Replicas may append the same records in different batches, and so fill pages in another
         # order. The sequence numbers of the pages must not depend on that.
-        full = list(self.full)
+        full = [series for series in self.full if series.is_full]  # A command may have closed some.
         if len(full) > 1:
             full.sort(key=lambda series: task_records.decode_record(series.open[0]).number)
         self.full = {}

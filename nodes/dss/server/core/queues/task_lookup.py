@@ -213,16 +213,20 @@ class _Lookup:
                 found += [one for one in records if with_aliases or one.outcome != ALIAS]
                 continue
             retried_at_ms = 0
+            retried: set[int] = set()
             for record in self._records(series, wanted):
                 if record.outcome == ALIAS and not with_aliases:
                     continue
                 if record.ended_at_ms < retried_at_ms:
                     break
+                if record.sequence in retried and record.outcome != ALIAS:
+                    continue  # A late ack has replaced this failure.
                 found.append(record)
                 if record.outcome != RETRIED or isinstance(wanted, int):
                     break
                 retried_at_ms = max(retried_at_ms, record.sent_at_ms)
-        return found
+                retried.add(record.sequence)
+        return _without_replaced(found) if len(found) > 1 else found
 
     def _records(self, series: Series, wanted: bytes | int) -> Iterator[TaskRecord]:
         """Yield the matching records of a series, newest first."""
@@ -232,6 +236,17 @@ class _Lookup:
             if payload is None:
                 raise _PageNeeded(sequence)
             yield from records_in(decode_page(payload), wanted)
+
+
+def _without_replaced(records: list[TaskRecord]) -> list[TaskRecord]:
+    """Keep only the last ending of each message."""
+    last: dict[tuple[bool, int], TaskRecord] = {}
+    for record in sorted(records, key=lambda one: (one.ended_at_ms, one.number)):
+        if record.outcome != ALIAS:
+            # Each restored record has got a sequence number of its own.
+            message = record.sent_at_ms if record.is_restored else record.sequence
+            last[record.is_restored, message] = record
+    return [*last.values(), *[record for record in records if record.outcome == ALIAS]]
 
 
 def _of_record(record: TaskRecord) -> Found:

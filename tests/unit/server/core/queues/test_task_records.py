@@ -252,6 +252,28 @@ def test_trim__drops_the_oldest_optional_records_and_no_result():
     assert (bench.find("result").record.result, bench.machine.has_results("jobs")) == (b"1", True)
 
 
+@pytest.mark.parametrize("closing", [c.TrimRecords(optional=9), c.MarkBackup("b", "seal", 1_000)])
+def test_command_that_closes_pages__may_follow_an_ack_that_fills_them_in_the_same_entry(closing):
+    bench = TaskBench()
+    bench.put(*"abc")
+    bench.put(*"def", kind=CELERY)
+    bench.do(c.MarkBackup("b", "begin", 1_000))
+    bench.machine.apply(1, bench.now_ms, [c.Ack("jobs", bench.lease(6)), closing])
+    bench.machine.check_invariants()
+    assert bench.find("a").outcome == endings.ACKNOWLEDGED
+
+
+def test_alias_of_a_message_without_a_task_id__lasts_as_long_as_its_result():
+    bench = TaskBench()
+    bench.send_with_options(b"from an older sender", dedup_id="once")
+    bench.put("merged", dedup_id="once")
+    bench.ack(bench.lease(), b"1")
+    bench.wait(0)
+    bench.do(c.TrimRecords(optional=9))
+    bench.wait(DAY_MS - 1)
+    assert bench.find("merged").record.result == b"1"
+
+
 def test_full_budget__stores_the_outcome_and_says_that_the_result_is_missing():
     bench = TaskBench()
     bench.put("a", "b")
@@ -427,6 +449,19 @@ def test_stalled_worker__replaces_the_lost_error_with_the_real_outcome(succeeds)
     record = bench.find("a").record
     assert (record.outcome, record.reason) == ((SUCCEEDED, "") if succeeds else (FAILED, "own"))
     assert bench.machine.dead("jobs") == (not succeeds)
+
+
+def test_late_ack_of_a_retry__outdates_the_lost_error():
+    bench = TaskBench()
+    bench.put("a", kind=CELERY)
+    stalled = bench.lease()
+    bench.start(stalled, at_most_once=True)
+    bench.now_ms += 1
+    bench.put("a", kind=CELERY, retry=True)
+    bench.ack(bench.lease())
+    bench.wait(1_000)
+    bench.ack(stalled, outcome=RETRIED)
+    assert bench.find("a").outcome == SUCCEEDED
 
 
 # --- cancellation -------------------------------------------------------------------------
