@@ -37,6 +37,14 @@ class LifeLab(Lab):
         self.step(name, step)
         return self.task("stepped", name).apply_async(**options)
 
+    def rerun(self, result):
+        """Run a task again, and return the id of its new message."""
+        earlier = self.queue().status(result.id).id
+        assert self.queue().rerun(result.id) == result.id
+        message_id = self.queue().status(result.id).id
+        assert message_id != earlier
+        return message_id
+
     def history(self, result):
         return [entry.state for entry in self.queue().history(id=result.id)]
 
@@ -213,7 +221,7 @@ def test_ended_tasks__show_how_they_ended_and_run_again(lab, acks_late):
         lab.expect(result, state=state)
         before = lab.runs()[f"{name} 0"]
         lab.step(name, "again")
-        message_id = lab.queue().rerun(result.id)
+        message_id = lab.rerun(result)
         lab.expect(result, id=message_id, attempts=1, progress={"step": "again"})
         assert lab.app.AsyncResult(result.id).state == "PENDING"
         lab.step(name, "return")
@@ -232,7 +240,7 @@ def test_rerun__is_retried_despite_an_earlier_revocation_and_obeys_a_later_one(l
     lab.queue().rerun(result.id)
     lab.expect(result, state="failed", attempts=4)
     lab.stop(worker)
-    message_id = lab.queue().rerun(result.id)
+    message_id = lab.rerun(result)
     result.revoke()
     lab.worker()
     lab.expect(result, id=message_id, state="cancelled")
