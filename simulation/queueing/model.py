@@ -366,8 +366,9 @@ class PartitionModel:
         self.counts["results_refused"] += bool(result and tasks.refuses_results)
         expected = tasks.ending(sequence, task, ending, result, self.unix_ms)
         expected.attempts, expected.deliveries = message.failed, message.deliveries
-        # An alias follows its survivor's kind, so it guarantees nothing if there is none.
-        queue.tasks.add(expected, (sequence, *message.keys) if task else (sequence,))
+        queue.tasks.add(expected, (sequence, *message.keys))
+        if message.aliases and result is not None:  # An alias also outlasts a refused result.
+            tasks.keep_for(result.ttl_ms, self.unix_ms)
         self.just_recorded += [(queue, sequence), *((queue, key) for key in message.keys)]
 
     def _end(
