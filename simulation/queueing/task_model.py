@@ -107,7 +107,7 @@ class QueueTasks:
     def allow_trim(self, now_ms: int, drops_optional: bool) -> None:
         for ending in self._kept:
             is_expired = ending.kept_until_ms <= now_ms
-            ending.may_be_dropped = is_expired or (drops_optional and ending.is_optional)
+            ending.may_be_dropped |= is_expired or (drops_optional and ending.is_optional)
         self._kept = [ending for ending in self._kept if not ending.may_be_dropped]
 
 

@@ -36,7 +36,7 @@ def fingerprint_stands_for_the_key() -> Iterator[None]:
     original = task_records.records_in
 
     def broken(page: list[bytes], wanted: bytes | int) -> Any:
-        return original(page, wanted) or list(map(decode_record, page[:1]))
+        return list(original(page, wanted)) or list(map(decode_record, page[:1]))
 
     with mock.patch.object(task_lookup, "records_in", broken):
         yield

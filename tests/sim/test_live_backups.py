@@ -34,9 +34,9 @@ def test_backups_with_failovers__lose_no_job_and_abandoned_ones_pin_nothing(tmp_
 def test_more_seeds__lose_no_job(tmp_path, first):
     counts = sum((Run(seed, tmp_path).run() for seed in range(first, first + 5)), Counter())
     events = {"restored_after_failover", "restored_with_files", "redrives", "cancellations"}
-    assert events | {"deletions", "acks_during_backups", "killed", "lost_at_most_once"} <= set(
-        +counts
-    )
+    events |= {"deletions", "acks_during_backups", "killed"}
+    assert events <= set(counts)
+    assert counts["lost_at_most_once"]
 
 
 def _keep_newer_ids(self, entries, add=DedupIds.add):
