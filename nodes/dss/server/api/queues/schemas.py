@@ -605,7 +605,7 @@ def parse_receipts(body: SettleRequest) -> list[str]:
 def parse_results(items: Sequence[NewResult | None], receipts: int) -> Results | None:
     """Return the results of an ack or a reject, or None if it has none."""
     check_result_count(len(items), receipts)
-    results = tuple(item and stored_result(bytes(item.value), item) for item in items)
+    results = tuple(stored_result(bytes(item.value), item) if item else None for item in items)
     return results if any(results) else None
 
 

@@ -24,7 +24,7 @@ name the node to which it should send the queue's requests. A client may ignore 
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -204,8 +204,8 @@ class QueueStream(StreamDispatcher):
         # A caller waits for the result, so this request is never piggybacked.
         check_queue_name(args.queue)
         results = parse_results(args.results, len(request.items)) or ()
-        if op == "reject":
-            self._start_batches()  # A failure must follow the record of its start.
+        if self._batches:
+            self._start_batches()  # The end of an attempt must follow the record of its start.
         on_result = partial(self._on_settled, key, [request])
         self._settlements.add(key, request.items, on_result, results, size)
         return True
@@ -273,9 +273,7 @@ class QueueStream(StreamDispatcher):
         async def respond() -> None:
             self.finish(request_id, *await work)
 
-        task = self.spawn([request_id], respond(), cancel_on_disconnect=only_waits)
-        if only_waits and isinstance(work, Coroutine):
-            task.add_done_callback(lambda _: work.close())  # It may be cancelled before its start.
+        self.spawn([request_id], respond(), cancel_on_disconnect=only_waits)
         return True
 
     # --- batches ------------------------------------------------------------------------------

@@ -207,9 +207,9 @@ def parse_results(items: Sequence[StreamResult | None], receipts: int) -> Result
             _check_json(value)
     except (msgspec.DecodeError, RecursionError) as error:
         raise Invalid(f"field 'results': a value is not JSON: {error}", field="results") from error
-    return (
-        tuple([item and stored_result(item.value_json, item) for item in items]) if values else None
-    )
+    if not values:
+        return None
+    return tuple([stored_result(item.value_json, item) if item else None for item in items])
 
 
 def render_stream_body(body: bytes, base64: bool) -> dict[str, Any]:

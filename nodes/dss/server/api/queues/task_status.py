@@ -39,6 +39,8 @@ class TaskError(msgspec.Struct, frozen=True, omit_defaults=True):
     """The name of the exception's class. Absent if no exception has caused the failure."""
     traceback: str | None = None
     """The stack of the error, if the worker has reported one."""
+    exception: str | None = None
+    """The dotted path of the exception's class, if the worker has reported one."""
     reason: str | None = None
     """The whole text that the worker has reported. Only a task's result has this field."""
 
@@ -214,7 +216,11 @@ def _process(report: FailureReport | None) -> str | None:
 
 def _failure(cause: str | None, reason: str | None, report: FailureReport | None) -> TaskError:
     text = reason or _REASONS_OF_CAUSES.get(cause or "", cause or "")
-    return _error(text, report.traceback if report and cause != "expired" else "")
+    if report is None or cause == "expired":
+        return _error(text, "")
+    return msgspec.structs.replace(
+        _error(text, report.traceback), exception=report.exception or None
+    )
 
 
 def _error(reason: str, traceback: str) -> TaskError:

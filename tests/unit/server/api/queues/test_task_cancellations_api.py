@@ -135,11 +135,24 @@ def test_rerun__keeps_the_id_which_then_has_one_state_and_can_be_cancelled_again
     with_jobs(scenario, HISTORY | {"partitions": partitions})
 
 
+def test_id_of_a_cancelled_waiting_task__can_be_reused_by_one_that_retries_in_any_partition():
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42", key="first")
+        await jobs.cancel("order-42")
+        await jobs.send_indexed_celery("order-42", key="first")
+        retries = [await jobs.send_indexed_celery("order-42", 1, key=key) for key in "abcdef"]
+        assert {await jobs.state(retry) for retry in retries} == {"waiting"}
+
+    with_jobs(scenario, {"partitions": 4})
+
+
 @partitions
 def test_rerun_of_a_cancelled_retry__may_retry_in_any_partition(partitions):
     async def scenario(jobs):
         await jobs.send_indexed_celery("order-42", retries=1)
-        await jobs.cancel("order-42")
+        receipt = (await jobs.receive(wait_ms=5_000))["receipt"]
+        await jobs.cancel("order-42", wait_ms=0)
+        await jobs.post("ack", receipt=receipt, outcome="cancelled")
         await jobs.post("tasks/rerun", id="order-42")
         assert RETRY_HEADER not in (await jobs.receive(wait_ms=5_000))["headers"]
         for key in "abcdef":

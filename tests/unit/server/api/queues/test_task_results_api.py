@@ -80,6 +80,22 @@ def test_merged_send__leads_to_the_surviving_task_and_its_result():
     with_jobs(scenario)
 
 
+@pytest.mark.parametrize("partitions", [1, 4])
+def test_history_by_id__lists_each_run_and_reads_no_other_entry(monkeypatch, partitions):
+    monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 4)
+
+    async def scenario(jobs):
+        runs = [await jobs.send_indexed_celery("order-42", key=key) for key in "abc"]
+        for number in range(20):
+            await jobs.send_indexed_celery(f"other-{number}")
+        await jobs.post("purge")
+        _, page = await jobs.setting.get("jobs/tasks/history?id=order-42")
+        assert (sorted(one["id"] for one in page["items"]), page["next"]) == (sorted(runs), None)
+        assert sorted(await jobs.ids(id="order-42", limit=1)) == sorted(runs)
+
+    with_jobs(scenario, HISTORY | {"partitions": partitions})
+
+
 ENDS = {
     "succeeded": lambda jobs, sent: jobs.succeed(1),
     "failed": lambda jobs, sent: jobs.finish("reject", reason="KeyError: 'a'"),
@@ -375,8 +391,8 @@ def test_records__count_in_their_own_budget_and_keep_their_queue_from_expiring()
     async def scenario(jobs):
         service = jobs.setting.services[0]
         await jobs.send_task()
-        await jobs.succeed("x" * 50_000)
-        await until(lambda: service.capacity.own().record_disk.used > 50_000)
+        await jobs.succeed("x" * 100_000)
+        await until(lambda: service.capacity.own().record_disk.used > 100_000)
         assert service.capacity.own().disk.used < 1_000
         assert (await jobs.setting.get("jobs/stats"))[1]["records"] == 1
         await jobs.configure("idle", expires_ms=3_600_000)

@@ -100,7 +100,7 @@ class Partitions:
         """The part of `led` in which this node has applied all commits of earlier leaders."""
         self._role_changes: dict[int, asyncio.Future[None]] = {}
         self.has_task_records = False
-        """True once `require_task_records` has succeeded for good."""
+        """True once all replicas of this node have reached TASK_RECORDS_LEVEL."""
         self.unix_ms = consensus.unix_ms
         self._bootstrap = Bootstrap(consensus, view, self, self._me, seeds)
         self._forwarder = Forwarder(consensus, transport, view, self._me, self.machines)
@@ -306,29 +306,35 @@ class Partitions:
         """
         if self.has_task_records:
             return
-        # After a restart, a replica knows its level from its log before it may apply that log.
-        levels = [
-            max(machine.level, self.members(partition).feature_level)
-            for partition, machine in self.machines.items()
-        ]
-        if not levels and self.has_table and self._opened:
+        level = self._update_level()
+        if level >= TASK_RECORDS_LEVEL:
+            return
+        if level < SERVED_LEVEL_MIN or self.awaits_level():
+            raise Unavailable("the partitions are still starting", retry_after_ms=200)
+        raise Conflict(
+            "feature_level",
+            f"tasks of this release need feature level {TASK_RECORDS_LEVEL}, and the queue nodes "
+            f"are at {level}: it rises by itself once all of them run a release that supports it "
+            "(dss members list)",
+            feature_level=level,
+            needed_level=TASK_RECORDS_LEVEL,
+        )
+
+    def _update_level(self) -> int:
+        """Return the lowest feature level of the partitions, or 0 if this node cannot tell."""
+        if not self._opened:
+            return 0
+        if not self.machines:
             # Without a replica, this node can tell only what its peers support.
             peers = filter(None, map(self._transport.peer, self._view.queue_nodes))
-            levels = [peer.feature_level for peer in peers]
-        level = min(levels, default=0)
-        if level >= TASK_RECORDS_LEVEL:
-            self.has_task_records = bool(self.machines) and self._opened
-        elif level < SERVED_LEVEL_MIN or self.awaits_level():
-            raise Unavailable("the partitions are still starting", retry_after_ms=200)
-        else:
-            raise Conflict(
-                "feature_level",
-                f"tasks of this release need feature level {TASK_RECORDS_LEVEL}, and the queue "
-                f"nodes are at {level}: it rises by itself once all of them run a release that "
-                "supports it (dss members list)",
-                feature_level=level,
-                needed_level=TASK_RECORDS_LEVEL,
-            )
+            return min((peer.feature_level for peer in peers if self.has_table), default=0)
+        # After a restart, a replica knows its level from its log before it may apply that log.
+        level = min(
+            max(machine.level, self.members(partition).feature_level)
+            for partition, machine in self.machines.items()
+        )
+        self.has_task_records = level >= TASK_RECORDS_LEVEL
+        return level
 
     def assigned_nodes(self, partition: int) -> Sequence[str]:
         return self._view.table[partition].nodes
@@ -547,6 +553,8 @@ class Partitions:
             self._promote(partition, machine)
         else:
             self._update_occupied(partition, machine)
+        if not self.has_task_records and machine.level >= TASK_RECORDS_LEVEL:
+            self._update_level()
         machine.attaches_payloads = partition in self.led
         if partition in self.led:
             for queue in machine.take_ready():

@@ -12,7 +12,7 @@ from dss.base.task_formats import RERUN_HEADER, Notifications
 from dss.base.task_ids import task_key
 from dss.base.task_states import UNFINISHED, TaskState
 from dss.server.core.metadata.commands import QueueEntry
-from dss.server.core.queues.commands import Cancel, Cancelled, CancelTasks, Withdrawn
+from dss.server.core.queues.commands import Cancel, Cancelled, CancelTasks, SetTombstones, Withdrawn
 from dss.server.core.queues.endings import CANCELLED, STARTED
 from dss.server.core.queues.receipts import message_id
 from dss.server.services.queues.admin.finished import Finished
@@ -119,10 +119,7 @@ class Cancellations:
         if key is None and may_retry and self._partitions.has_task_records:
             key = task_key(situation.task_id)  # A newer worker sends the retry with a task id.
         if key is not None and leased:
-            partitions = {*self._partitions.layout(entry), stored.partition}
-            await asyncio.gather(
-                *(self.submit(entry.name, each, keys=[key]) for each in partitions)
-            )
+            await self._cancel_key(entry, stored.partition, key)
         is_done = stored.task_key is not None and leased
         if not is_done and item is not None and item.state not in ("ended", "dead"):
             command = Cancel(entry.name, item.sequence, leased)
@@ -135,6 +132,17 @@ class Cancellations:
             if not leased:
                 raise Conflict("leased", f"a worker has received message {situation.id}")
             await self._announce(entry.name, [DeliveryId(situation.id, 0)])
+
+    async def _cancel_key(self, entry: QueueEntry, home: int, key: bytes) -> None:
+        """Cancel a task in the partition of its known message, and in all where a retry may go."""
+        others = set(self._partitions.layout(entry)) - {home}
+        results = await asyncio.gather(
+            *(self.submit(entry.name, each, keys=[key]) for each in (home, *others))
+        )
+        if any(result.ended for result in results) and not any(one.leased for one in results):
+            # No attempt runs, so a tombstone could only hit the retry of a task that reuses the id.
+            lift = SetTombstones(entry.name, (key,), remove=True)
+            await asyncio.gather(*(self._partitions.submit(each, lift) for each in others))
 
     async def submit(
         self, queue: str, partition: int, sequences: Sequence[int] = (), keys: Sequence[bytes] = ()

@@ -15,6 +15,7 @@ from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.commands import decode_payload
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.search import Filter
 from dss.server.core.queues.task_lookup import Found, Unread, look_up
 from dss.server.core.queues.task_records import TaskRecord
 from dss.server.core.queues.whereabouts import TaskFilter
@@ -317,7 +318,10 @@ class Lookups:
 
     async def _search(self, entry: QueueEntry, task_id: str) -> PeekedItem | None:
         tasks = TaskFilter(task_id=task_id, includes_unfinished=True)
-        request = PeekRequest(entry.name, _MATCHES_MAX, newest=True, tasks=tasks, body_bytes_max=0)
+        request = PeekRequest(
+            entry.name, _MATCHES_MAX, newest=True, wanted=Filter(unindexed=True), tasks=tasks,
+            body_bytes_max=0,
+        )  # fmt: skip
         slots = self._first_steps
         latest: PeekedItem | None = None
         while True:

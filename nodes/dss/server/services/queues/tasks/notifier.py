@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dss.base.errors import DssError, Forbidden, RemoteError, Unavailable
+from dss.base.errors import Conflict, DssError, Forbidden, RemoteError, Unavailable
+from dss.base.levels import TASK_RECORDS_LEVEL
 from dss.base.task_formats import (
     REPLY_TO_HEADER,
     Notice,
@@ -102,7 +103,7 @@ class Notifier:
         """
         if key is None:
             return (await rerun())[0], None
-        version = 0
+        version: int | None = None
 
         async def read() -> None:
             nonlocal version
@@ -137,13 +138,17 @@ class Notifier:
             raise Forbidden(f"the token does not allow cache.write on {key!r}")
         failure: DssError | None = None
         for node in self._view.nodes().cache_peers:
-            if self._transport.peer(node.id) is None:
+            if (peer := self._transport.peer(node.id)) is None:
                 failure = failure or Unavailable("no cache node is reachable")
                 continue
             try:
                 return await method.call(self._transport, node.id, request)
             except DssError as error:
                 failure = error
+                if peer.feature_level < TASK_RECORDS_LEVEL:  # A retry would not help.
+                    failure = Conflict(
+                        "feature_level", f"{node.id} may be too old: {error.message}"
+                    )
         if failure is not None:
             raise failure
         return None

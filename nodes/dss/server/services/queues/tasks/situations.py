@@ -166,6 +166,14 @@ class Situations:
                 for wait in waits:
                     wait.cancel()
 
+    async def indexed_key(self, entry: QueueEntry, task_id: str) -> bytes | None:
+        """Return the key of a task's messages, or None if only their payloads may have its id."""
+        key = task_key(task_id)
+        stored = await self._lookups.by_key(entry, key)
+        # A worker of 0.4.0 sends the retry of an indexed task without the headers.
+        may_have_others = not stored.is_known or stored.framework in RETRY_BY_SENDING
+        return None if stored.has_unindexed and may_have_others else stored.task_key or key
+
     async def check_unambiguous(self, entry: QueueEntry, situation: Situation) -> None:
         """Raise Conflict if a message's id is also the id that a sender has given another task."""
         other = await self._lookups.by_key(entry, task_key(situation.id))
