@@ -74,7 +74,7 @@ class StreamResultWaits:
             return False
         if found.framework == "django":
             is_unscoped = self._stream.connection.caller.scope is None
-            return is_unscoped and not record.payload_bytes
+            return is_unscoped and not (record.payload_bytes or found.is_alias)
         return found.framework == "worker"
 
     def _fall_back(self, request_id: int, args: ResultArgs, until_s: float) -> None:

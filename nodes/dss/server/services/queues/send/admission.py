@@ -25,14 +25,21 @@ from dss.base.task_ids import ID_HEADER, task_key
 from dss.server.common.internal_limits import NODE_OVERDRAFT_DIVISOR, NODE_SMALL_QUEUE_DIVISOR
 from dss.server.core.machine import Result
 from dss.server.core.queues import views
-from dss.server.core.queues.commands import Redrive, Restore, Send, SendBodies, SendWithOptions
+from dss.server.core.queues.commands import (
+    Redrive,
+    Restore,
+    RestoreRecords,
+    Send,
+    SendBodies,
+    SendWithOptions,
+)
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.sizes import send_memory
 from dss.server.core.queues.task_lookup import look_up
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.capacity import Capacity, Report
 from dss.server.services.queues.replicas.partitions import Partitions
-from dss.server.services.queues.tasks.record_budget import RecordBudget
+from dss.server.services.queues.tasks.record_budget import RecordBudget, stores_result
 
 log = logging.getLogger("dss.queues")
 
@@ -87,13 +94,16 @@ class Admission:
         Implements engine.ports.Admission.
         """
         if not isinstance(command, (Send, SendBodies, SendWithOptions, Restore)):
+            if type(command) is RestoreRecords:
+                return self._records.refusal(group_partition(GroupId(group)))
             return self._check_redrive(group, command) if type(command) is Redrive else None
         if (error := self._doubt(group)) is not None:
             return error.status, error.body()
         if self._capacity.has_tight_records() and isinstance(command, (Send, SendWithOptions)):
             partition = group_partition(GroupId(group))
             is_retry = _is_duplicate(self._partitions.machines.get(partition), command)
-            if not is_retry and (refusal := self._records.refusal(partition, command.messages)):
+            has_result = not is_retry and any(map(stores_result, command.messages))
+            if has_result and (refusal := self._records.refusal(partition)):
                 return refusal
         added = send_memory(command)
         tight = _tight(self._capacity.reports(), added)

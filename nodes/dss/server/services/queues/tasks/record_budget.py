@@ -5,7 +5,6 @@ A state machine cannot know how full the other replicas are. docs/internals/task
 
 import asyncio
 import math
-from collections.abc import Sequence
 from typing import Final
 
 from dss.base.levels import TASK_RECORDS_LEVEL
@@ -64,10 +63,10 @@ class RecordBudget:
     def stop(self) -> None:
         self._tasks.cancel()
 
-    def refusal(self, partition: int, messages: Sequence[AnyMessage]) -> Result | None:
-        """Return the error for a send that a nearly full budget must refuse."""
+    def refusal(self, partition: int) -> Result | None:
+        """Return the error for work that would add results, if the budget is nearly full."""
         usage, resource, node = self._fullest(partition)
-        if usage.used < REFUSE_SENDS_FROM * usage.capacity or not any(map(stores_result, messages)):
+        if usage.used < REFUSE_SENDS_FROM * usage.capacity:
             return None
         self.refused += 1
         return 429, {

@@ -102,6 +102,12 @@ def _is_redriven(item: PeekedItem) -> bool:
 def _message_to_rerun(queue: str, situation: Situation) -> PeekedItem:
     """Return the message of an ended task. Raise Conflict if it cannot run again."""
     item = situation.item
+    if situation.state == TaskState.UNKNOWN:
+        raise Conflict(
+            "not_stored",
+            f"queue {queue!r} has never had this task, or no longer has its message. Check the id. "
+            "To run ended tasks again, give the queue a history",
+        )
     if item is None or item.headers == UNREADABLE.headers:
         raise Conflict(
             "not_stored",

@@ -23,7 +23,7 @@ from dss.server.services.queues.tasks.lookups import LEADER_BACKOFF_S, Lookups, 
 IdKind = Literal["message", "task"]
 
 RETRY_BY_SENDING: Final = ("celery", "dramatiq")
-"""The frameworks that retry a task in a new message. Their ids do not spell their keys."""
+"""The frameworks that retry a task in a new message."""
 _MESSAGE_ID: Final = re.compile(r"([0-9]{1,4})-([0-9]{1,18})")
 _CLOCK_SEQUENCE_MIN: Final = 2**40
 """Sequence numbers follow the clock, so an id with a smaller one may be an application's own."""
@@ -242,8 +242,8 @@ def situation_of(queue: str, stored: Stored, asked_id: str = "") -> Situation:
         task_id = asked_id
     elif message is not None and task is not None and task.id and task.id != message.id:
         task_id = task.id
-    elif stored.task_key is not None and stored.framework not in RETRY_BY_SENDING:
-        task_id = stored.task_key.hex()
+    elif stored.task_key is not None and stored.framework == "worker":
+        task_id = stored.task_key.hex()  # Only these ids always spell their keys.
     return Situation(stored_state(queue, stored), stored, task_id)
 
 
