@@ -266,7 +266,7 @@ def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, 
     with producing(size, options) as producers:
         fill(producers)
         assert_no_node_died(stack, f"full at {producers.accepted} messages of {size} bytes")
-        documented = 296 * MIB * 16 / 17 / (60 + 24 * len(options))  # reference/memory.md
+        documented = 216 * MIB * 16 / 17 / (60 + 24 * len(options))  # reference/memory.md
         assert producers.accepted > 0.85 * documented, "far less fits than the docs say"
         assert "'jobs'" in producers.refusal.message
         assert "dss queue purge jobs" in producers.refusal.message

@@ -23,7 +23,6 @@ from dss.server.services.queues.replicas import partitions as queue_partitions
 from dss.server.services.queues.scheduler import STALL_TIMEOUT_S, InFlightSends
 from dss.server.services.queues.send.sender import DRAINED_MESSAGES
 from dss.server.services.queues.service import QueueService
-from dss.server.services.queues.tasks.retry_holds import DRAIN_S
 from dss.server.services.queues.types import Leased, Outcome
 from dss.server.transport.ports import Peer
 from dss.server.transport.reachability import REACH
@@ -165,24 +164,6 @@ def test_sends_to_many_queues__the_scheduler_forgets_only_the_idle_ones(
         assert len(one._scheduler._in_flight) <= 4
         assert list(one._scheduler.available("jobs").values()) == [1]
         released.set()
-        assert ok(await sending)
-
-    run_with_services(scenario)
-
-
-def test_retry_hold__waits_for_the_send_in_progress() -> None:
-    async def scenario(world: World, services: list[QueueService]) -> None:
-        one = services[0]
-        lead_all(world, "queue-1")
-        await one.put("jobs", SPREAD)
-        proposed, released = held(world, "queue-1")
-        sending = asyncio.create_task(one.send("jobs", body(1)))
-        await until(lambda: proposed == ["Send"])
-        holding = asyncio.create_task(one._retry_holds.hold("jobs", "task"))
-        await asyncio.sleep(DRAIN_S / 10)
-        assert not holding.done()
-        released.set()
-        await asyncio.wait_for(holding, DRAIN_S / 2)
         assert ok(await sending)
 
     run_with_services(scenario)

@@ -5,10 +5,11 @@ their tasks could still start, or send retries.
 """
 
 import asyncio
+import math
 import secrets
 from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from itertools import batched
 from typing import Final
 
@@ -32,8 +33,9 @@ from dss.server.services.queues.tasks.cancellations import Cancellations
 from dss.server.services.queues.tasks.notifier import NOTIFY_S, Notifier, Rights
 from dss.server.services.queues.tasks.situations import RETRY_BY_SENDING, Situation, Situations
 
-HOLD_MS: Final = 10_000
-"""How long the queue stands still if this node fails. The hold is renewed at a third of that."""
+HOLD_MS: Final = 20_000
+"""How long the queue stands still if this node fails. It exceeds a step's retries."""
+RENEWAL_S: Final = 2.0
 AT_ONCE: Final = 64
 """How many lookups or notifications run at once."""
 
@@ -80,6 +82,8 @@ class BulkCancellation:
         self._entry = entry
         self._conditions = conditions
         self._rights = rights
+        self._hold = HoldDeliveries(entry.name, secrets.randbits(63), HOLD_MS)
+        self._renewal_due_s = -math.inf
         self._tally = Tally()
         self._marked: dict[tuple[int, int], None] = {}
         """The partition and the sequence number of each leased match."""
@@ -87,34 +91,25 @@ class BulkCancellation:
     async def run(self, wait_ms: int) -> Tally:
         self._partitions.require_task_records()
         state = self._conditions.state
-        async with self._held():
+        try:
             if state in (None, TaskState.WAITING, TaskState.RUNNING, "leased"):
                 await self._cancel_matches("leased")
             if state not in (TaskState.RUNNING, "leased"):
                 await self._cancel_matches(None if state == TaskState.WAITING else state)
+        finally:
+            with suppress(DssError):  # The hold then expires.
+                await self._partitions.execute_for(self._entry, replace(self._hold, duration_ms=0))
         until_s = asyncio.get_running_loop().time() + wait_ms / 1_000
         for some in batched(self._marked, AT_ONCE, strict=False):
             await asyncio.gather(*(self._await_end(*numbers, until_s) for numbers in some))
         return self._tally
 
-    @asynccontextmanager
-    async def _held(self) -> AsyncIterator[None]:
-        hold = HoldDeliveries(self._entry.name, secrets.randbits(63), HOLD_MS)
-
-        async def renew() -> None:
-            while True:
-                await asyncio.sleep(HOLD_MS / 3_000)
-                with suppress(DssError):
-                    await self._partitions.execute_for(self._entry, hold)
-
-        renewal = asyncio.create_task(renew())
-        try:
-            await self._partitions.execute_for(self._entry, hold)
-            yield
-        finally:
-            renewal.cancel()
-            with suppress(DssError):  # The hold then expires.
-                await self._partitions.execute_for(self._entry, replace(hold, duration_ms=0))
+    async def _keep_hold(self) -> None:
+        """Place the hold, or renew it when that is due. Call this before each step."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._renewal_due_s:
+            self._renewal_due_s = now_s + RENEWAL_S
+            await self._partitions.execute_for(self._entry, self._hold)
 
     async def _cancel_matches(self, state: str | None) -> None:
         conditions = self._conditions
@@ -129,6 +124,7 @@ class BulkCancellation:
             by_words=conditions.by_words,
         )
         while True:
+            await self._keep_hold()
             items, positions = await self._peeker.peek(self._entry, request)
             by_partition = defaultdict[int, list[PeekedItem]](list)
             for item in filter(self._is_match, items):
@@ -177,6 +173,7 @@ class BulkCancellation:
         ]
         self._marked.update({(partition, item.sequence): None for item in missing})
         for some in batched(cancelled, AT_ONCE, strict=False):
+            await self._keep_hold()
             await asyncio.gather(*(self._complete(item) for item in some))
 
     async def _await_end(self, partition: int, sequence: int, until_s: float) -> None:

@@ -8,7 +8,7 @@ at a seventeenth (send/admission.py), so the history is gone before it could blo
 import asyncio
 import logging
 import math
-from collections import defaultdict, deque
+from collections import defaultdict
 from itertools import batched
 from typing import Final
 
@@ -46,7 +46,7 @@ many of them.
 LOG_EVERY_S: Final = 600.0
 TOMBSTONE_RENEWAL_S: Final = 15.0
 """A tombstone lasts a minute."""
-COMPLETIONS_MAX: Final = 100_000
+COMPLETIONS_MAX: Final = 10_000
 """How many cancelled messages may wait for their notifications."""
 COMPLETIONS_AT_ONCE: Final = 64
 COMPLETION_S: Final = 30.0
@@ -68,9 +68,9 @@ class Upkeep:
         self._view = view
         self._situations = situations
         self._notifier = notifier
-        self._cancelled: deque[tuple[str, int, int]] = deque(maxlen=COMPLETIONS_MAX)
-        """The (queue, partition, sequence number) of the messages that `complete_later` has."""
-        self._is_completing = False
+        self._incomplete = 0
+        """How many cancelled messages wait for their notifications."""
+        self._completing = asyncio.Semaphore(COMPLETIONS_AT_ONCE)
         self._renewed_s = -math.inf
         self._partitions = partitions
         self._capacity = capacity
@@ -130,39 +130,30 @@ class Upkeep:
         them. No request may be waiting by then, so the node does what a worker would have done.
         """
         for queue, sequence in machine.take_cancelled():
-            self._cancelled.append((queue, machine.partition, sequence))
-        if self._cancelled and not self._is_completing:
-            self._is_completing = True
-            self._tasks.spawn(self._complete_all())
-
-    async def _complete_all(self) -> None:
-        try:
-            while self._cancelled:
-                count = min(len(self._cancelled), COMPLETIONS_AT_ONCE)
-                batch = [self._cancelled.popleft() for _ in range(count)]
-                await asyncio.gather(*(self._complete(*message) for message in batch))
-        finally:
-            self._is_completing = False
+            if self._incomplete < COMPLETIONS_MAX:
+                self._incomplete += 1
+                self._tasks.spawn(self._complete(queue, machine.partition, sequence))
+            else:
+                _log_not_notified(queue, message_id(machine.partition, sequence), "too many wait")
 
     async def _complete(self, queue: str, partition: int, sequence: int) -> None:
         try:
-            situation = await self._situations.of_message(queue, partition, sequence)
-            steps = self._notifier.notifications_for(queue, situation.message)
-            entry = self._view.queues.get(queue)
-            if (
-                steps is None
-                or entry is None
-                or await self._situations.runs_again(entry, situation)
-            ):
-                return
-            failure = await self._notifier.notify(situation.id, steps, ALL_RIGHTS, COMPLETION_S)
+            async with self._completing:
+                failure = await self._notify(queue, partition, sequence)
         except DssError as error:
             failure = error.message
+        finally:
+            self._incomplete -= 1
         if failure:
-            log.warning(
-                "queue %r: the callers of cancelled message %s were not notified. Cancel it again "
-                "to notify them: %s", queue, message_id(partition, sequence), failure,
-            )  # fmt: skip
+            _log_not_notified(queue, message_id(partition, sequence), failure)
+
+    async def _notify(self, queue: str, partition: int, sequence: int) -> str | None:
+        situation = await self._situations.of_message(queue, partition, sequence)
+        steps = self._notifier.notifications_for(queue, situation.message)
+        entry = self._view.queues.get(queue)
+        if steps is None or entry is None or await self._situations.runs_again(entry, situation):
+            return None
+        return await self._notifier.notify(situation.id, steps, ALL_RIGHTS, COMPLETION_S)
 
     @supervised
     async def _trim_histories(self) -> None:
@@ -220,6 +211,13 @@ class Upkeep:
                 "deleting the oldest entries of histories early, as in queue %r: %s has less than "
                 "a quarter of its memory or disk for messages left", queue, node_id,
             )  # fmt: skip
+
+
+def _log_not_notified(queue: str, message: str, reason: str) -> None:
+    log.warning(
+        "queue %r: the callers of cancelled message %s were not notified. Cancel it again to "
+        "notify them: %s", queue, message, reason,
+    )  # fmt: skip
 
 
 def _shortage(usage: Usage) -> int:

@@ -125,7 +125,7 @@ def test_index_of_spilled_messages_fills_the_memory__sends_are_refused(monkeypat
     async def scenario(world, services):
         world.spills = True
         count, refusal = await fill(services[0], message=SMALL)
-        assert 28 <= count <= 32, "128 MiB leave 32 MiB for the index"
+        assert 17 <= count <= 19, "128 MiB leave 19 MiB for the index, and 13 for records"
         assert (refusal["resource"], refusal["largest_queue"]) == ("memory", "jobs")
         assert (await send(services[0], "other", SMALL)).status == 200
 
@@ -239,9 +239,9 @@ def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not():
         capacity = services[0].capacity
         capacity.resources.resident = 256 * MIB
         await asyncio.sleep(1)
-        assert capacity.own().memory.capacity == 296 * MIB
+        assert capacity.own().memory.capacity == 216 * MIB
         await asyncio.sleep(5)
-        assert capacity.own().memory == Usage(0, 96 * MIB)
+        assert capacity.own().memory == Usage(0, 16 * MIB)
 
     run_with_limit(scenario, memory_mib=512)
 
