@@ -100,9 +100,10 @@ class Record(msgspec.Struct):
         state = response["state"]
         self.message_id = response.get("id") or self.message_id
         self.status = _STATUSES.get(state, "FAILED")
-        if self.submission.enqueued_s is None:
-            enqueued_s = _seconds(response.get("sent_at_ms"))
-            self.submission = msgspec.structs.replace(self.submission, enqueued_s=enqueued_s)
+        # The earlier time keeps a sender's fast clock from enqueueing a task after its start.
+        times_s = filter(None, [self.submission.enqueued_s, _seconds(response.get("sent_at_ms"))])
+        enqueued_s = min(times_s, default=None)
+        self.submission = msgspec.structs.replace(self.submission, enqueued_s=enqueued_s)
         started_s = _seconds(response.get("started_at_ms"))
         self.set_attempts(response.get("attempts") or 0, response.get("worker") or "", started_s)
         self.errors = last_error(response)

@@ -198,7 +198,9 @@ assert finished == [(result.id, "FAILED", "RUNNING")]
 assert "OSError" in result.errors[-1].traceback
 """
 FIELDS = """
-backend.queues = set()  # QUEUES = [] allows any queue.
+# With empty QUEUES, only the id leads to the task's queue. Each thread has its own backend.
+backend.queues = set()
+settings.TASKS["default"]["QUEUES"] = []
 for name in ("default", f"{settings.MAIN}/{'long' * 40}"):
     task = change.using(queue_name=name, priority=7)
     result = task.enqueue([1], fail=False)
@@ -214,8 +216,8 @@ for name in ("default", f"{settings.MAIN}/{'long' * 40}"):
         ended = backend.get_result(sent.id)
         assert (ended.status, ended.args, ended.attempts) == (status, args, 1), ended
         assert (ended.task.queue_name, ended.task.priority) == (name, 7)
-        assert ended.enqueued_at == sent.enqueued_at and ended.worker_ids[0].endswith(f":{os.getpid()}")
-        assert ended.last_attempted_at == ended.started_at <= ended.finished_at
+        assert ended.worker_ids[0].endswith(f":{os.getpid()}")
+        assert ended.enqueued_at <= ended.last_attempted_at == ended.started_at <= ended.finished_at
     assert backend.get_result(result.id).return_value == [1, "changed"]
     [error] = ended.errors
     assert error.exception_class is json.JSONDecodeError and "in change" in error.traceback
