@@ -16,7 +16,7 @@ import msgspec
 
 from dss.base.errors import NoQuorum
 from dss.base.ids import META_GROUP
-from dss.base.levels import FEATURE_LEVEL
+from dss.base.levels import FEATURE_LEVEL, TASK_RECORDS_LEVEL
 from dss.base.limits import MIB
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.core.machine import join_items
@@ -148,7 +148,13 @@ class World:
         results: list[tuple[int, Any]] = []
         # The check scans the whole state, so it rotates among the identical replicas.
         checked = list(group.machines)[group.index % len(group.machines)]
+        unix_ms = round(time.time() * 1_000)
+        log_ms = self.now_ms()
         for node_id, machine in group.machines.items():
+            # A real leader logs its clock first. Without that, each task record would have expired.
+            has_records = number != META_GROUP and machine.level >= TASK_RECORDS_LEVEL
+            if has_records and not machine.unix_clock.offsets:
+                machine.unix_clock.record(log_ms, unix_ms, 0)
             payload = join_items(
                 len(commands), [machine.codec.encode_item(1, command) for command in commands]
             )

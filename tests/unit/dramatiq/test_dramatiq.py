@@ -94,9 +94,9 @@ def test_prefetched_message_is_cancelled__its_actor_does_not_start(
         queue = broker.client.queue("default")
         work.send("first")
         with RunningWorker(broker, threads=1):
-            wait_until(lambda: started)
+            wait_until("a start", lambda: started)
             task_id = work.send("second").message_id
-            wait_until(lambda: queue.stats()["leased"] == 2)
+            wait_until("a prefetch", lambda: queue.stats()["leased"] == 2)
             assert "dss-retry" not in queue.peek()[-1].headers
             assert queue.cancel(task_id, wait=2 * leases.FRESH_S).cancelling
             may_end.set()
