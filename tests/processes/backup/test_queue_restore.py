@@ -363,3 +363,62 @@ def test_target_without_a_history__gets_only_the_waiting_messages(nodes, cli):
     result = cli.restore("narrowed", "--as", "bare")
     assert (result["history_added"], result["different_settings"]["history_ms"]) == (0, 3_600_000)
     assert bodies(nodes.drain("bare")) == [task(1_205)]
+
+
+def fill_tasks(nodes, queue):
+    """Give a queue enough results for payload files, and a task in each other state."""
+
+    def message(task_id, kind="worker 3600000 resize", **options):
+        return {"body": task_id, "headers": {"dss-task-id": task_id, "dss-task": kind}, **options}
+
+    nodes.fill(queue, [message(f"done-{n}", dedup_id=str(n)) for n in range(600)])
+    for _ in range(2):
+        taken = nodes.receive(queue, 300)
+        results = [{"value": [one["body"], "x" * 1_000], "ttl_ms": 3_600_000} for one in taken]
+        receipts = [one["receipt"] for one in taken]
+        ack = {"receipts": receipts, "outcome": "succeeded", "results": results}
+        nodes.call("POST", f"{queue}/ack", ack)
+    nodes.fill(queue, [message("merged-late", dedup_id="0"), message("lost"), message("marked")])
+    lost, _ = nodes.receive(queue, 2)
+    start = {"receipt": lost["receipt"], "visibility_ms": 600_000, "started": True}
+    nodes.call("POST", f"{queue}/extend", start | {"at_most_once": True})
+    nodes.call("POST", f"{queue}/tasks/cancel", {"id": "marked", "wait_ms": 0})
+    nodes.fill(queue, [message("django", "django 3600000 report")])
+    nodes.call("POST", f"{queue}/tasks/cancel", {"id": "django"})
+    nodes.fill(queue, [message("waiting", unique_id="u"), message("merged", unique_id="u")])
+
+
+def check_restored_tasks(nodes, queue):
+    def result(task_id):
+        return nodes.call("GET", f"{queue}/tasks/result?id={task_id}")
+
+    for number in (0, 299, 599):
+        assert result(f"done-{number}")["result"][0] == f"done-{number}"
+    assert result("merged-late")["result"][0] == "done-0"
+    assert (result("merged")["state"], result("merged")["id"]) == (
+        "waiting",
+        result("waiting")["id"],
+    )
+    assert result("marked")["state"] == "cancelled"
+    assert result("lost")["state"] == "failed"
+    assert "WorkerLostError" in json.dumps(result("lost")["error"])
+    assert (result("django")["state"], result("django")["message"]["body"]) == (
+        "cancelled",
+        "django",
+    )
+    assert bodies(nodes.drain(queue)) == ["waiting"]
+
+
+@pytest.mark.smoke
+def test_task_ids_and_results__return_with_the_queue_or_the_cluster(nodes, cli, tmp_path):
+    fill_tasks(nodes, "tasks")
+    cli.back_up()
+    assert cli.restore("tasks", "--append")["records_added"] == 0
+    nodes.call("DELETE", "tasks")
+    result = cli.restore("tasks")
+    assert (result["records"], result["records_added"]) == (603, 603)
+    check_restored_tasks(nodes, "tasks")
+    assert cli.restore("tasks")["records_added"] == 0
+
+    with started(tmp_path / "new", (1, 1, 0), cli.backup, PARTITIONS="4") as new:
+        check_restored_tasks(new, "tasks")

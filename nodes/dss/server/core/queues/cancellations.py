@@ -22,7 +22,7 @@ from dss.server.core.queues.partition import DONE, ROW_EFFORT, Partition, proble
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.records import LEASED, Record
 
-HOLDS_MAX: Final = 100
+QUEUE_HOLDS_MAX: Final = 100
 """How many holds a queue can have at once. This is a replicated rule of feature level 8."""
 
 
@@ -91,10 +91,10 @@ class Cancellations(Partition):
         tables = self._tasks_of(queue)
         if not command.duration_ms:
             tables.holds.pop(command.holder, None)
-        elif command.holder in tables.holds or len(tables.holds) < HOLDS_MAX:
+        elif command.holder in tables.holds or len(tables.holds) < QUEUE_HOLDS_MAX:
             tables.holds[command.holder] = self._log_ms + command.duration_ms
         else:
-            text = f"{HOLDS_MAX} cancellations of queue {queue.name!r} are already running"
+            text = f"{QUEUE_HOLDS_MAX} cancellations of queue {queue.name!r} are already running"
             return problem(429, "overloaded", text, retry_after_ms=1_000)
         tables.count_memory()
         self._schedule_refill(queue.name)
