@@ -13,6 +13,8 @@ _BETWEEN_ROLES: Final = {
     ("cache", "lock"): _FOR_ALL | {"meta.store_roles", "meta.cache_leases", "meta.id"},
     ("lock", "queue"): _FOR_ALL | {"found.status", "queue.led"},
     ("lock", "cache"): _FOR_ALL | {"cache.restore"},
+    ("queue", "cache"): _FOR_ALL
+    | {"cache.store_result", "cache.result_version", "cache.delete_result"},
 }
 
 

@@ -3,12 +3,14 @@
 The queue node has already checked its caller's rights (services/queues/tasks/notifier.py).
 """
 
+import re
 from typing import Final
 
 import msgspec
 
-from dss.base.errors import Unavailable
+from dss.base.errors import Forbidden, Unavailable
 from dss.base.large_references import chunk_keys
+from dss.base.names import size_if_too_long
 from dss.base.task_formats import ResultWrite
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import ANY_VERSION
@@ -19,6 +21,8 @@ from dss.server.services.result_calls import DELETE_RESULT, RESULT_VERSION, STOR
 from dss.server.transport.ports import Transport
 
 SWAP_ATTEMPTS_MAX: Final = 5
+_RESULT_KEY: Final = re.compile("task/|/results/")
+"""Is part of each key that base/task_formats.py builds."""
 
 
 class _Item(msgspec.Struct):
@@ -36,13 +40,21 @@ def serve_task_results(cache: CacheService, transport: Transport) -> None:
     DELETE_RESULT.serve(transport, lambda _, request: _delete(cache, *request))
 
 
+def _check_key(key: str) -> None:
+    """Limit a queue node to the keys of results, so that it cannot change other data."""
+    if not key.isprintable() or size_if_too_long(key) or not _RESULT_KEY.search(key):
+        raise Forbidden(f"{key[:100]!r} is not the key of a task's result")
+
+
 async def _read(cache: CacheService, key: str) -> CacheResult | None:
+    _check_key(key)
     result = await operations.finish_read(cache, operations.start_read(cache, key))
     return None if result.status == 404 else require_success(result)
 
 
 async def _store(cache: CacheService, write: ResultWrite) -> None:
     """Store a result with a compare-and-swap, because a worker may be storing a success."""
+    _check_key(write.key)
     item = _Item(write.key, write.value.encode(), write.content_type, write.ttl_ms)
     stored: CacheResult | None = None
     for _ in range(SWAP_ATTEMPTS_MAX):
