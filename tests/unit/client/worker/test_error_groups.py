@@ -68,13 +68,13 @@ def test_generated_groups__end_as_their_members_demand(kind):
         async with running(worker):
             await counts(queue, received=len(cases), leased=0)
         waiting = {message.id: message for message in await queue.peek(len(cases))}
-        for message_id, leaves in zip(ids, cases, strict=True):
+        for task_id, leaves in zip(ids, cases, strict=True):
             state, tries, error_type, delay_s = expected_end(leaves)
-            status = await queue.status(message_id)
+            status = await queue.status(task_id)
             assert (status.state, status.error_type) == (state, error_type), leaves
             if delay_s is not None:
-                assert waiting[message_id].tries == tries, leaves
-                assert delay_s[0] - 500 < waiting[message_id].due <= delay_s[1], leaves
+                assert waiting[status.id].tries == tries, leaves
+                assert delay_s[0] - 500 < waiting[status.id].due <= delay_s[1], leaves
 
     with_worker(scenario)
 

@@ -11,6 +11,7 @@ from subprocess import Popen
 import pytest
 
 from dss.client.worker.attempts import Attempt
+from helpers.fakes.scripted_queue import message
 from helpers.marks import linux_only
 from helpers.waiting import run
 
@@ -25,7 +26,7 @@ def test_tasks_start_subprocesses_at_once__only_those_of_the_stopped_task_end(
         return process
 
     async def scenario():
-        stopped, other = (Attempt(name, "jobs", None, print) for name in "ab")
+        stopped, other = (Attempt(name, "jobs", message("a"), print) for name in "ab")
         monkeypatch.setattr(sys, "platform", platform)
         calls = [stopped.tracked(start), other.tracked(start), start] * 5
         processes = await asyncio.gather(*map(asyncio.to_thread, calls))
@@ -40,7 +41,7 @@ def test_tasks_start_subprocesses_at_once__only_those_of_the_stopped_task_end(
 @pytest.mark.parametrize("is_older", [False, True])
 def test_untracked_child_of_the_tasks_thread__is_stopped_unless_it_is_older(is_older):
     async def create():
-        return Attempt("task", "jobs", None, print)
+        return Attempt("task", "jobs", message("a"), print)
 
     def task():
         pid = os.posix_spawnp("sleep", ["sleep", "600"], os.environ)

@@ -13,6 +13,7 @@ from dss.client.queues import deferrals, poison
 from dss.client.queues.requests import QueueRequests
 from dss.client.worker import attempts
 from helpers.clients.queue_stats import counter, counts
+from helpers.fakes.scripted_queue import message
 from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 from helpers.in_process.worker_scenarios import dead_letter_reasons, running, with_worker
 from helpers.waiting import run, until
@@ -357,7 +358,7 @@ def test_suspect_waits_for_a_task_that_it_has_sent__it_does_not_run_alone_for_ev
 def test_executor_calls__are_tracked_only_inside_a_task(new_loop: Any) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
-        attempt = attempts.Attempt("work", "tasks", None, print)
+        attempt = attempts.Attempt("work", "tasks", message("a"), print)
         attempts.track_executor_calls(loop)
         wrapper = loop.run_in_executor
         attempts.track_executor_calls(loop)

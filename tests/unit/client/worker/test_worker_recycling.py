@@ -3,10 +3,10 @@
 import asyncio
 
 from dss.client import Worker
-from dss.client.queues.leases import Leases
 from dss.client.queues.queue import requests_of
 from dss.client.worker.outbox.relay import Relays
 from dss.client.worker.runner import run_queues
+from dss.client.worker.task_leases import TaskLeases
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import with_worker
 from helpers.waiting import until
@@ -27,7 +27,7 @@ def test_message_arrives_while_the_process_is_being_replaced__it_is_requeued_uns
 
         shared = worker._context(worker.client, reasons.append, Relays(worker.client, []))
         working = asyncio.create_task(
-            run_queues([Leases(requests_of(queue))], shared, stopping, asyncio.Event())
+            run_queues([TaskLeases(requests_of(queue))], shared, stopping, asyncio.Event())
         )
         await work.send("first")
         await until(lambda: ran)
