@@ -165,12 +165,13 @@ async def _history(
     numbers = service.situations.issued_numbers(args.id or "")
     partition, sequence = numbers or (None, None)
     task_id = None if numbers else args.id
+    wanted = Filter(sequence, key=key_hash(args.key) or None)
     request = PeekRequest(
         queue,
         args.limit,
         newest=True,
         positions=parse_positions(args.cursor) if args.cursor else {},
-        wanted=Filter(sequence, key=key_hash(args.key) or None),
+        wanted=wanted,
         only=partition,
         body_bytes_max=_BODY_PREVIEW_BYTES,
         text=args.search or "",
