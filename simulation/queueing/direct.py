@@ -33,6 +33,16 @@ ENTRIES_PER_S: Final = 100
 """Converts the duration of a seed to the length of a `TaskRun`."""
 
 
+class _EveryId(dict[bytes | int, None]):
+    """A `QueueMachine.awaited` in which a caller waits for every task."""
+
+    def __contains__(self, wanted: object) -> bool:
+        return True
+
+    def __bool__(self) -> bool:
+        return True
+
+
 class DirectRun:
     """Applies commands to the model, a machine, and a copy that is often restored.
 
@@ -50,6 +60,8 @@ class DirectRun:
         self.model.tasks = PartitionTasks(self.plan.retention_ms, self.plan.tombstone_ms)
         self.task_checks = TaskChecks(self.model)
         self.machine = QueueMachine(0)
+        if tasks:  # The copy has no waiting callers, and must reach the same state.
+            self.machine.awaited = _EveryId()
         self.log: list[tuple[int, Any]] = []
         self.now = 1
         self._copy = QueueMachine(0)
@@ -109,6 +121,9 @@ class DirectRun:
         self.model.applied(index, self.now, [(command, result, ())])
         self.task_checks.check_first(index, machine)
         self.task_checks.check_other(index, copy)
+        if machine.awaited:
+            missed = self.model.just_finished.difference(machine.take_ended())
+            assert not missed, f"the callers that wait for {missed} are not woken"
         self._promptness.check(index, machine)
         check_life_cycles(index, machine, self.model)
         if index % RESTORE_EVERY == 0:

@@ -107,6 +107,8 @@ class PartitionModel:
         self.taken_by_commands: list[int] = []
         """The first replica's newest sequence number after each command of the current entry."""
         self.new_pages: list[int] = []
+        self.just_finished: set[Wanted] = set()
+        """The ids of the tasks that have ended in the latest log entry."""
         self.just_recorded: list[tuple[QueueModel, Wanted]] = []
         """The ids whose state the latest log entry has changed."""
         self._due_items_max = due_items_max
@@ -221,7 +223,7 @@ class PartitionModel:
     ) -> None:
         assert log_ms >= self.now_ms, f"log time goes back at {index}"
         self.now_ms = log_ms
-        self.just_ended, self.just_recorded = [], []
+        self.just_ended, self.just_recorded, self.just_finished = [], [], set()
         self.tasks.is_trimmed = self.tasks.may_have_dropped = False
         self._expired_by_receives = self._indexed = 0
         self._fire_timers()
@@ -367,6 +369,7 @@ class PartitionModel:
         expected = tasks.ending(sequence, task, ending, result, self.unix_ms)
         expected.attempts, expected.deliveries = message.failed, message.deliveries
         queue.tasks.add(expected, (sequence, *message.keys))
+        self.just_finished.update([sequence, task.key] if task else [sequence])
         if message.aliases and result is not None:  # An alias also outlasts a refused result.
             tasks.keep_for(result.ttl_ms, self.unix_ms)
         self.just_recorded += [(queue, sequence), *((queue, key) for key in message.keys)]

@@ -118,6 +118,19 @@ def redrive_to_another_queue_leaves_no_record() -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def dead_letter_wakes_no_caller() -> Iterator[None]:
+    """Planted bug: a caller keeps waiting for a task that has failed."""
+    original = QueueMachine._dead_letter
+
+    def broken(self: QueueMachine, *arguments: Any, **options: Any) -> None:
+        with mock.patch.object(QueueMachine, "_wake"):
+            original(self, *arguments, **options)
+
+    with mock.patch.object(QueueMachine, "_dead_letter", broken):
+        yield
+
+
 # --- retention ---
 
 
@@ -344,6 +357,7 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     alias_ends_with_its_message,
     aliases_lost_in_a_snapshot,
     redrive_to_another_queue_leaves_no_record,
+    dead_letter_wakes_no_caller,
     result_is_kept_for_the_shortest_time,
     page_expires_with_its_first_record,
     results_count_as_optional,
