@@ -134,7 +134,7 @@ ROUTES = {
     "GET /v1/queues/{name}/tasks/history": ("queue.peek", None),
     **{f"POST /v1/queues/{{name}}/tasks/{op}": ("queue.manage", TASK)
        for op in ("cancel", "rerun")},
-    "POST /v1/queues/{name}/tasks/cancel-many": ("queue.manage", {"all": True}),
+    "POST /v1/queues/{name}/tasks/cancel-many": ("queue.manage", {"name": "none"}),
     "GET /v1/queues/{name}/tasks/result?id=0-1": (RESULTS, None),
     "POST /v1/queues/{name}/promote": ("queue.manage", {"ids": ["0-1"]}),
     "POST /v1/queues/{name}/withdraw": ("queue.manage", {"id": "0-1"}),
@@ -204,7 +204,7 @@ STREAMS = {
         ("task.status", "queue.describe", QUEUE | TASK),
         ("task.history", "queue.peek", QUEUE),
         *((op, "queue.manage", QUEUE | TASK) for op in ("task.cancel", "task.rerun")),
-        ("task.cancel_many", "queue.manage", QUEUE | {"all": True}),
+        ("task.cancel_many", "queue.manage", QUEUE | {"name": "none"}),
         ("task.result", RESULTS, QUEUE | TASK),
         ("promote", "queue.manage", QUEUE | {"ids": ["0-1"]}),
         ("withdraw", "queue.manage", QUEUE | {"id": "0-1"}),

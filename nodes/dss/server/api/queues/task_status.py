@@ -10,6 +10,7 @@ from dss.base.error_text import TIMEOUT_REASON_START
 from dss.base.task_formats import (
     Notifications,
 )
+from dss.base.task_ids import is_own_id
 from dss.base.task_states import UNFINISHED
 from dss.server.api.queues.waiting import RELEASES, Waiting, prefetched_by, reason_of
 from dss.server.core.queues.endings import CANCELLED, STARTED
@@ -57,9 +58,11 @@ class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
     id: str | None = None
     """The id of the task's message."""
     task_id: str | None = None
-    """The id that the task's sender has chosen. For a merged send, that of the surviving task."""
+    """The id that the task's sender has chosen. For a merged send, that of the surviving task.
+    An id that DSS has not generated needs `queue.peek`.
+    """
     name: str | None = None
-    """The name of the task."""
+    """The name of the task. It needs `queue.peek`."""
     task: TaskView | None = None
     """The task's name and arguments, while the queue has its message. It needs `queue.peek`."""
     key: str | None = None
@@ -102,12 +105,14 @@ class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
 
 def without_contents(status: TaskStatus) -> TaskStatus:
     """Return what a token that may not peek at the queue can see of a status."""
+    # An id that an application has chosen may contain its data.
+    is_generated = is_own_id((status.task_id or "")[:32])
     waiting = status.waiting
     if waiting is not None and waiting.reason in ("released", *RELEASES):
         waiting = Waiting(waiting.reason, "a consumer has requeued it")
     return msgspec.structs.replace(
         status, task=None, key=None, progress=None, error=None, notifications=None, result_key=None,
-        waiting=waiting,
+        waiting=waiting, name=None, task_id=status.task_id if is_generated else None,
     )  # fmt: skip
 
 

@@ -305,6 +305,21 @@ def test_result__is_readable_by_exactly_the_tokens_that_may_read_its_former_cach
     with_jobs(scenario, guard=Guard([token_spec("all"), *tokens]))
 
 
+def test_token_that_cannot_peek__gets_a_generated_id_but_no_name_and_no_chosen_id():
+    sender = token_spec("sender", "jobs", actions=["queue.send"])
+
+    async def scenario(jobs):
+        sent = await jobs.send_task("secret")
+        chosen = await jobs.send_indexed_celery("secret-order")
+        await jobs.succeed(1)
+        jobs.setting.http.headers.update(bearer_of("sender"))
+        statuses = [await jobs.status(task_id) for task_id in (sent, chosen)]
+        assert [status.get("task_id") for status in statuses] == [sent, None]
+        assert "secret" not in str(statuses)
+
+    with_jobs(scenario, guard=Guard([token_spec("all"), sender]))
+
+
 def test_django_task_without_a_result__has_its_message_and_its_error():
     async def scenario(jobs):
         sent = await jobs.send_task(framework="django")
