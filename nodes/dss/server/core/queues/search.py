@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Container, Iterable, Sequence
-from itertools import compress, islice
+from itertools import chain, compress, islice
 from typing import Final
 
 import msgspec
@@ -49,6 +49,10 @@ class Filter(msgspec.Struct, frozen=True, omit_defaults=True):
     """Selects entries of the history by their outcome. Never sent to a peer."""
     unindexed: bool = False
     """If True, select only the rows without a task id. A node of 0.4.0 has no others."""
+    task_key: bytes | None = None
+    """Selects the rows of this task through the index."""
+    task_name: str | None = None
+    """Skips the rows whose task has another `fitting_name`. Rows without a task id remain."""
 
     @property
     def reads_failures(self) -> bool:
@@ -90,6 +94,11 @@ def search_step(
     """
     if wanted.sequence is not None:
         return _find_one(index, wanted, wanted.sequence, after, reverse), None
+    if wanted.task_key is not None:
+        rows = index.with_key(wanted.task_key, reverse=reverse)
+        matches = (_find_one(index, wanted, row.sequence, after, reverse) for row in rows)
+        of_task = list(islice(chain.from_iterable(matches), limit))
+        return of_task, of_task[-1].sequence if len(of_task) == limit else None
     if wanted.group is not None and not reverse:
         group = index.failures.groups.get(wanted.group)
         if group is None:
@@ -134,12 +143,15 @@ def _find_one(
 
 
 def _selected(index: MessageIndex, block: Block, wanted: Filter) -> tuple[Sequence[int], int]:
-    """Do as `_matching`, and also apply `unindexed`."""
-    if not wanted.unindexed:
+    """Do as `_matching`, and also apply `unindexed` and `task_name`."""
+    if not wanted.unindexed and wanted.task_name is None:
         return _matching(index.failures, block, wanted)
-    unindexed, effort = positions_of(index, block, unindexed=True)
-    positions, cost = _matching(index.failures, block, wanted) if unindexed else ((), 0)
-    return sorted(set(unindexed).intersection(positions)), effort + cost
+    allowed, effort = positions_of(index, block, unindexed=True)
+    if not wanted.unindexed:
+        named, cost = positions_of(index, block, wanted.task_name)
+        allowed, effort = [*allowed, *named], effort + cost
+    positions, cost = _matching(index.failures, block, wanted) if allowed else ((), 0)
+    return sorted(set(allowed).intersection(positions)), effort + cost
 
 
 def _matching(failures: Failures, block: Block, wanted: Filter) -> tuple[Sequence[int], int]:
