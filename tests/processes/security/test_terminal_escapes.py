@@ -65,7 +65,9 @@ queue interrupt TEXT 0-1
 task status TEXT TEXT
 task status TEXT DEAD
 task watch TEXT DEAD
+task result TEXT DEAD
 task history TEXT
+task cancel TEXT --name TEXT-other --yes
 task cancel TEXT TEXT --wait 0
 task rerun TEXT TEXT
 queue run-now TEXT TEXT
