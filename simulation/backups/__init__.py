@@ -9,5 +9,6 @@ The real `create_backup` runs against replicated partitions, with their payload 
 * `cluster.py`: the replicated partitions, and requests to their leaders
 * `jobs.py`: the consumers and administrators that move the jobs
 * `source.py`: the cluster as `create_backup` sees it
+* `queue_restore.py`: restores a backup queue by queue
 * `run.py`: takes and abandons backups, and checks each one
 """

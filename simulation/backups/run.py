@@ -21,13 +21,14 @@ from dss.server.core.queues.commands import (
     Start,
     decode_payload,
 )
-from dss.server.core.queues.endings import SUCCEEDED
+from dss.server.core.queues.endings import FAILED, SUCCEEDED
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.task_lookup import Found
 from dss.server.services.queues.replicas.reconcile import is_unknown, reconcile_commands
 from dss.server.storage.payloads import decode_file
 from simulation.backups.cluster import PARTITIONS, Client, Cluster
 from simulation.backups.jobs import SETTINGS, TEMPORARY, Jobs, Step, result_of, task_id
+from simulation.backups.queue_restore import RestoredQueues
 from simulation.backups.source import TTL_MS, Killed, SimSource
 from simulation.queueing.task_checks import find
 
@@ -48,7 +49,8 @@ class Restored:
         self.machines: list[QueueMachine] = []
         self._files: list[Payloads] = []
         self._now_ms: list[int] = []
-        self._indexes: list[int] = []
+        self.indexes: list[int] = []
+        """The log index at which each partition was exported."""
         for part in manifest.parts:
             if part.group == META_GROUP:
                 self.metadata.restore(read_part(folder, part))
@@ -59,7 +61,7 @@ class Restored:
                 machine.reset_for_restore(part.log_ms, manifest.counter_max + 1)
                 self.machines.append(machine)
                 self._now_ms.append(part.log_ms)
-                self._indexes.append(part.index)
+                self.indexes.append(part.index)
                 self._files.append({})
                 for file in part.payloads:
                     self._files[-1] |= decode_file(part.group, read_part(folder, file))[2]
@@ -89,39 +91,16 @@ class Restored:
         except StopIteration:
             return
 
-    def _find(self, step: Step, queue: str, partition: int) -> Found | None:
+    @property
+    def unix_ms(self) -> int:
+        clocks = zip(self.machines, self._now_ms, strict=True)
+        return max(machine.unix_clock.unix_ms(now_ms) for machine, now_ms in clocks)
+
+    def find(self, step: Step, queue: str, partition: int) -> Found | None:
         machine = self.machines[partition]
         now_ms = machine.unix_clock.unix_ms(self._now_ms[partition])
         payloads = ChainMap(machine.payloads.copy(), self._files[partition])
         return find(machine, queue, task_key(task_id(*step)), now_ms, payloads)
-
-    def check_records(self, places: Mapping[Step, tuple[str, int]], succeeded: Set[Step]) -> int:
-        """Check that the results of `succeeded` are there, and that no step lacks its successor.
-
-        Return the number of results.
-        """
-        found = {step: self._find(step, *place) for step, place in places.items()}
-        results = 0
-        for (job, number), task in found.items():
-            if task is not None and task.outcome == SUCCEEDED:
-                results += 1
-                assert task.record is not None
-                assert task.record.result == result_of(job, number), task
-                assert found[job, number + 1], f"step {number} of job {job} has no successor"
-            elif (job, number) in succeeded and places[job, number][0] != TEMPORARY:
-                raise AssertionError(f"the result of step {number} of job {job} is lost: {task}")
-        return results
-
-    def check_at_most_once(self, logs: Sequence[_Log]) -> int:
-        """Check that no task that has started with that option waits. Return the lost ones."""
-        lost = 0
-        for machine, index, log in zip(self.machines, self._indexes, logs, strict=True):
-            for (name, sequence), started_index in log.started_once.items():
-                queue = machine.queue(name)
-                if queue is not None and started_index <= index:
-                    assert not queue.messages.get(sequence), f"task {sequence} would run twice"
-                    lost += queue.dead.get(sequence) is not None
-        return lost
 
     def check(self, reached: Mapping[int, int], ended: Set[tuple[int, int]]) -> None:
         """Check that no `ended` message is back, and that each job gets beyond its step."""
@@ -237,15 +216,41 @@ class Run:
             self.counts["failed"] += 1
             return False
         reached = {job: jobs.steps[job] for job in accepted}
-        restored = Restored(self._location.child(made.name))
-        self.counts["results_restored"] += restored.check_records(jobs.places, succeeded)
-        self.counts["lost_at_most_once"] += restored.check_at_most_once(self._logs)
+        folder = self._location.child(made.name)
+        restored = Restored(folder)
+        by_queue = RestoredQueues(folder, restored.metadata.queues, restored.unix_ms)
+        for cluster_copy in (restored, by_queue):
+            found = {step: cluster_copy.find(step, *place) for step, place in jobs.places.items()}
+            self._check_results(found, succeeded)
+            self._check_at_most_once(found, restored.indexes)
         restored.check(reached, ended)
         self.counts["restored"] += 1
         self.counts["restored_after_failover"] += cluster.elections > elections
         self.counts["restored_with_files"] += any(part.payloads for part in made.parts)
         self.counts["acks_during_backups"] += len(jobs.ended) - len(ended)
         return True
+
+    def _check_results(self, found: Mapping[Step, Found | None], succeeded: Set[Step]) -> None:
+        """Check that the results of `succeeded` are there, and that no step lacks its successor."""
+        for (job, number), task in found.items():
+            if task is not None and task.outcome == SUCCEEDED:
+                self.counts["results_restored"] += 1
+                assert task.record is not None, f"the result of {task} is lost"
+                assert task.record.result == result_of(job, number), task
+                assert found[job, number + 1], f"step {number} of job {job} has no successor"
+            elif (job, number) in succeeded and self._jobs.places[job, number][0] != TEMPORARY:
+                raise AssertionError(f"the result of step {number} of job {job} is lost: {task}")
+
+    def _check_at_most_once(
+        self, found: Mapping[Step, Found | None], indexes: Sequence[int]
+    ) -> None:
+        """Check that no task waits that had started with that option before its export."""
+        for log, index in zip(self._logs, indexes, strict=True):
+            for (_, sequence), started_index in log.started_once.items():
+                job, number = map(int, log.bodies[sequence].split())
+                if started_index <= index and (task := found[job, number]) is not None:
+                    assert task.outcome is not None, f"{task} would run twice"
+                    self.counts["lost_at_most_once"] += task.outcome == FAILED
 
     def _check_nothing_is_pinned(self) -> None:
         cluster = self._cluster
