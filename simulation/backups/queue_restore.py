@@ -29,7 +29,6 @@ class RestoredQueues:
             self._restore(SavedQueue(folder, name))
         for machine in self._machines:
             machine.check_invariants()
-        self._payloads = [machine.payloads.copy() for machine in self._machines]
 
     def _apply(self, partition: int, command: Any) -> None:
         [(status, body)] = self._machines[partition].apply(0, 1, [command])
@@ -52,4 +51,4 @@ class RestoredQueues:
 
     def find(self, step: Step, queue: str, partition: int) -> Found | None:
         key = task_key(task_id(*step))
-        return find(self._machines[partition], queue, key, self._unix_ms, self._payloads[partition])
+        return find(self._machines[partition], queue, key, self._unix_ms, {})

@@ -1,7 +1,7 @@
 """Takes backups of one seed's cluster, and lets the jobs continue from each of them."""
 
 import random
-from collections import ChainMap, Counter
+from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any, Final
@@ -99,8 +99,7 @@ class Restored:
     def find(self, step: Step, queue: str, partition: int) -> Found | None:
         machine = self.machines[partition]
         now_ms = machine.unix_clock.unix_ms(self._now_ms[partition])
-        payloads = ChainMap(machine.payloads.copy(), self._files[partition])
-        return find(machine, queue, task_key(task_id(*step)), now_ms, payloads)
+        return find(machine, queue, task_key(task_id(*step)), now_ms, self._files[partition])
 
     def check(self, reached: Mapping[int, int], ended: Set[tuple[int, int]]) -> None:
         """Check that no `ended` message is back, and that each job gets beyond its step."""

@@ -23,6 +23,8 @@ SAMPLE_EVERY: Final = 16
 SAMPLE_IDS: Final = 12
 """All replicas look up this many ids, once per `SAMPLE_EVERY` log entries."""
 NEVER_SENT: Final = bytes(16)
+IN_MEMORY: Final = object()
+"""Stands for the ending of a plain message, which a replica forgets with a snapshot."""
 
 
 def find(
@@ -38,9 +40,11 @@ def find(
 
 
 def summary(found: Found | None) -> object:
-    """Return what all replicas must agree on. Only some remember how a plain message has ended."""
-    if found is None or (found.row is None and found.record is None):
+    """Return what all replicas must agree on, or IN_MEMORY."""
+    if found is None:
         return None
+    if found.row is None and found.record is None:
+        return IN_MEMORY
     return found.sequence, found.key, found.name, found.outcome, found.is_alias, found.record
 
 
@@ -88,7 +92,8 @@ class TaskChecks:
         now_ms, answers = self._samples.get(index, (0, {}))
         for (queue, wanted), expected in answers.items():
             found = summary(find(machine, queue, wanted, now_ms, self._model.sent))
-            assert found == expected, f"{wanted!r} leads to {found} here, and to {expected} there"
+            agrees = found == expected or IN_MEMORY in (found, expected)
+            assert agrees, f"{wanted!r} leads to {found} here, and to {expected} there"
 
     def check_all(self, machine: QueueMachine) -> None:
         for queue in self._model.queues.values():
