@@ -5,7 +5,12 @@ from typing import Final
 
 
 class TaskState(StrEnum):
-    """The state of a task. Each member equals its text, as in `status.state == "waiting"`."""
+    """The state of a task. Each member equals its text, as in `status.state == "waiting"`.
+
+    Example:
+        def has_succeeded(status: TaskStatus) -> bool:
+            return status.state is TaskState.SUCCEEDED
+    """
 
     WAITING = "waiting"
     """The task is in its queue, or a worker has received it and not started it."""

@@ -123,7 +123,7 @@ for is_redriven in (False, True):
             assert seen(result) == ("FAILED", "KeyError")
             assert finished[-1] == (result.id, "FAILED", "RUNNING")
             queue.redrive([backend.message_id(result.id)])
-            assert seen(result) == ("READY", "KeyError")
+            assert seen(result) == ("READY",)
         assert queue.status(result.id).state == "waiting"
         end(result)
         last = seen(result)
@@ -134,7 +134,7 @@ for is_redriven in (False, True):
 moved = export.enqueue()
 work(KeyError())
 queue.redrive([backend.message_id(moved.id)], to=settings.OTHER)
-assert seen(moved) == ("READY", "KeyError")
+assert seen(moved) == ("READY",)
 work(8)
 assert (seen(moved)[0], moved.return_value) == ("SUCCESSFUL", 8)
 

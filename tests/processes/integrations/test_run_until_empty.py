@@ -388,12 +388,16 @@ def test_client_lives_in_another_thread__the_tasks_run_there(client, call, runs_
 def test_clients_loop_is_idle__a_plain_call_runs_it_and_a_runner_still_works(client):
     worker = dss.client.Worker(processes=2, max_tasks=1)
     job, runs = scripted(worker)
+
+    async def send():
+        await job.send()
+
     with asyncio.Runner() as runner:
         worker.client = runner.run(dss.client.connect().__aenter__())
-        runner.run(job.send())
+        runner.run(send())
         run_until_empty(worker)
         assert len(runs) == 1
-        runner.run(job.send())
+        runner.run(send())
         runner.run(run_until_empty(worker))
         runner.run(worker.client.aclose())
     assert (len(runs), worker._options.processes) == (2, 2)

@@ -462,7 +462,7 @@ def test_worker_send_many__each_task_continues_the_trace_of_its_batch(client, tr
     assert send.status.status_code is not StatusCode.ERROR, "the missing queue was created"
     assert traces.children(send) == []
     messages = client.queue(name).receive(2)
-    assert [message.id for message in messages] == ids
+    assert [message.headers["dss-task-id"] for message in messages] == ids
     assert {span_id_in(message) for message in messages} == {send.context.span_id}
     client.queue(name).delete()
 

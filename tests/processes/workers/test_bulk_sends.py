@@ -44,6 +44,6 @@ def test_each_queue_node_crashes__every_call_arrives_once_and_in_order(cluster: 
 
         queue, received = client.queue(worker.queue), []
         while messages := queue.receive(1_000, wait=1, visibility=600):
-            received += [(message.body["args"][0], message.id) for message in messages]
+            received += [(one.body["args"][0], one.headers["dss-task-id"]) for one in messages]
         assert received == list(enumerate(ids))
         queue.delete()

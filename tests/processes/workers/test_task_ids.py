@@ -1,6 +1,7 @@
 """A task's one id: who knows it, what it leads to, and the waiter behind `result`."""
 
 import asyncio
+import math
 import re
 from uuid import uuid4
 
@@ -215,3 +216,19 @@ def test_result__is_one_request_without_the_cache_up_to_the_limit_of_long_polls(
     assert {role for role, *_ in requests} == {"queue"}
     if long_polls_max > 5:
         assert [op for _, op, _ in requests].count("task.result") == 5
+
+
+def test_websockets_are_blocked__results_and_cancellations_use_http(cluster):
+    async def scenario():
+        async with connect(cluster.endpoints()) as client:
+            client._queues._http_until_s = math.inf
+            worker = Worker(client, queue=f"ids-{uuid4().hex}")
+            echo = worker.task("écho/1", result_ttl=HOUR)(lambda value: value)
+            await echo.send("cancelled")
+            assert (await echo.cancel_all()).cancelled == 1
+            async with running(worker):
+                for value in (None, 2**70, {"a": ["é"]}):
+                    assert await echo.result(await echo.send(value)) == value
+            await client.queue(worker.queue).delete()
+
+    run(scenario())

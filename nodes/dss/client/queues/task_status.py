@@ -84,8 +84,8 @@ class Cancellations:
     """What a cancellation of many tasks has done.
 
     Example:
-        counts = await client.queue("tasks").cancel_many(name="export")
-        print(counts.cancelled, counts.cancelling)
+        def have_all_stopped(counts: Cancellations) -> bool:
+            return counts.cancelling == 0
     """
 
     cancelled: int = 0

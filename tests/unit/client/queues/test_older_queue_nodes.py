@@ -15,7 +15,7 @@ def test_unknown_operation__names_the_remedy_and_is_not_replaced() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [UNKNOWN]
         with pytest.raises(Conflict, match=ADVICE) as raised:
-            await Queue(channel, "q", None).release("1-1-1")
+            await Queue(channel, "q").release("1-1-1")
         assert raised.value.code == "feature_level"
         assert [op for op, _ in node.requests] == ["release"]
 
@@ -29,7 +29,7 @@ def test_unknown_route__does_not_pass_for_a_missing_message() -> None:
             (404, {"code": "not_found", "detail": "no route POST /v1/queues/q/withdraw"})
         ]
         with pytest.raises(Conflict, match=ADVICE):
-            await Queue(channel, "q", None).withdraw("1-1")
+            await Queue(channel, "q").withdraw("1-1")
 
     run_with_fake_node(scenario)
 
@@ -39,6 +39,6 @@ def test_unknown_field__may_be_the_callers_error_or_need_an_upgrade() -> None:
         message = "field 'x': Object contains unknown field `x`"
         node.responses = [(422, {"code": "invalid", "message": message, "field": "x"})]
         with pytest.raises(Invalid, match=f"field 'x'.* If that name is correct, {ADVICE}"):
-            await Queue(channel, "q", None).create(x=6)
+            await Queue(channel, "q").create(x=6)
 
     run_with_fake_node(scenario)

@@ -31,10 +31,10 @@ def sent(number: int) -> dict[str, object]:
 def test_send_with_a_dedup_id__is_retried_when_its_response_is_lost() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [None, (201, {"id": "1-1"})]
-        assert await Queue(channel, "q", None).send("a", dedup_id="x") == "1-1"
+        assert await Queue(channel, "q").send("a", dedup_id="x") == "1-1"
         node.responses = [None]
         with pytest.raises(Indeterminate):
-            await Queue(channel, "q", None).send("a")
+            await Queue(channel, "q").send("a")
 
     run_with_fake_node(scenario)
 
@@ -47,7 +47,7 @@ def test_dramatiq_message__sent_once_when_its_response_is_lost() -> None:
             """A minimal `sync.Client` that uses the fake node."""
 
             def queue(self, name: str) -> Queue:
-                return Queue(channel, name, None)
+                return Queue(channel, name)
 
             def run(self, work: Any) -> Any:
                 return asyncio.run_coroutine_threadsafe(work(self), loop).result()
@@ -69,8 +69,8 @@ def test_delete_whose_response_is_lost__a_missing_queue_counts_as_deleted() -> N
     async def scenario(node: FakeNode, channel: Channel) -> None:
         gone = (404, {"code": "unknown_queue", "message": "no queue q"})
         node.responses = [None, gone, gone]
-        assert await Queue(channel, "q", None).delete()
-        assert not await Queue(channel, "q", None).delete()
+        assert await Queue(channel, "q").delete()
+        assert not await Queue(channel, "q").delete()
 
     run_with_fake_node(scenario)
 
@@ -82,7 +82,7 @@ def test_counting_call_whose_response_is_lost__is_indeterminate_and_not_retried(
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [None, (200, {"count": 0})]
         with pytest.raises(Indeterminate):
-            await method(Queue(channel, "q", None))
+            await method(Queue(channel, "q"))
 
     run_with_fake_node(scenario)
 
@@ -94,7 +94,7 @@ def test_batch__retries_refused_and_idempotent_messages() -> None:
             results(sent(3), sent(4)),
         ]
         messages = ["a", "b", NewMessage("c", dedup_id="c"), "d"]
-        got = await Queue(channel, "q", None).send_many(messages, check=False)
+        got = await Queue(channel, "q").send_many(messages, check=False)
         assert [result.id for result in got] == ["1-1", None, "1-3", "1-4"]
         assert isinstance(got[1].error, Indeterminate)
         repeated = [message["body_json"] for message in node.requests[1][1]["messages"]]
@@ -108,7 +108,7 @@ def test_retry_fails_as_a_whole__earlier_results_are_kept() -> None:
         forbidden = (403, {"code": "forbidden", "message": "the token was revoked"})
         node.responses = [results(sent(1), UNAVAILABLE, UNKNOWN), forbidden]
         messages = ["a", "b", NewMessage("c", dedup_id="c")]
-        got = await Queue(channel, "q", None).send_many(messages, check=False)
+        got = await Queue(channel, "q").send_many(messages, check=False)
         assert [result.id for result in got] == ["1-1", None, None]
         assert [type(result.error) for result in got] == [type(None), Forbidden, Indeterminate]
 
@@ -122,7 +122,7 @@ def test_unknown_outcome_and_then_a_refusal__stays_unknown(
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [results(UNKNOWN), results(UNAVAILABLE)]
-        [got] = await Queue(channel, "q", None).send_many(
+        [got] = await Queue(channel, "q").send_many(
             [NewMessage("a", dedup_id="a")], check=False
         )
         assert isinstance(got.error, Indeterminate)
@@ -133,7 +133,7 @@ def test_unknown_outcome_and_then_a_refusal__stays_unknown(
 def test_retried_ack_finds_a_stale_receipt__is_no_error() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [results(UNKNOWN, {"ok": True}), results(STALE)]
-        got = await Queue(channel, "q", None).ack("1-1-1", "1-2-1")
+        got = await Queue(channel, "q").ack("1-1-1", "1-2-1")
         assert [result.ok for result in got] == [True, True]
 
     run_with_fake_node(scenario)
@@ -143,7 +143,7 @@ def test_later_batch_fails__the_rest_is_not_sent() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         refused = (403, {"code": "forbidden", "message": "not yours"})
         node.responses = [results(*[sent(n) for n in range(1_000)]), refused]
-        got = await Queue(channel, "q", None).send_many(range(2_001), check=False)
+        got = await Queue(channel, "q").send_many(range(2_001), check=False)
         assert [result.ok for result in got] == [True] * 1_000 + [False] * 1_001
         assert (got[1_000].error and got[1_000].error.status) == 403
         assert isinstance(got[-1].error, Unavailable)
@@ -166,7 +166,7 @@ def test_later_batch_fails__the_rest_is_not_sent() -> None:
 def test_single_and_multiple_arguments_mixed_up__refused_before_sending(method, argument, advice):
     async def scenario(node: FakeNode, channel: Channel) -> None:
         with pytest.raises(TypeError, match=advice):
-            await getattr(Queue(channel, "q", None), method)(argument)
+            await getattr(Queue(channel, "q"), method)(argument)
         assert node.requests == []
 
     run_with_fake_node(scenario)
@@ -175,7 +175,7 @@ def test_single_and_multiple_arguments_mixed_up__refused_before_sending(method, 
 def test_uuid_key_in_send_many__is_sent_as_text() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [results(sent(1))]
-        await Queue(channel, "q", None).send_many([NewMessage(1, key=UUID(int=7))])
+        await Queue(channel, "q").send_many([NewMessage(1, key=UUID(int=7))])
         assert node.requests[0][1]["messages"][0]["key"] == str(UUID(int=7))
 
     run_with_fake_node(scenario)

@@ -155,7 +155,7 @@ def test_stream_is_back_after_a_fallback__batching_and_fast_path_resume(
     monkeypatch.setattr(channel_module, "HTTP_FALLBACK_S", 600)
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        queue = Queue(channel, "q", None)
+        queue = Queue(channel, "q")
         node.handshake_status, node.responses = 426, [(201, {"id": "0-1"})]
         await queue.send(1)
         assert channel.submit_to_stream("queue.get", {}) is None

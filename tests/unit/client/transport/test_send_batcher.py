@@ -21,7 +21,7 @@ FULL = (429, {"code": "queue_full", "message": "full", "retry_after_ms": 60_000}
 def connected(scenario):
     async def main(node: FakeNode, channel: Channel) -> None:
         node.responses = [(200, {})]
-        queue = Queue(channel, "q", None)
+        queue = Queue(channel, "q")
         await queue.stats()
         node.requests.clear()
         await scenario(node, queue)
@@ -49,7 +49,7 @@ def test_ten_tasks__one_request_and_each_has_its_id(response, bodies, field) -> 
 def test_other_sends_in_between__order_is_preserved() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         node.responses = [BATCH_RESPONSE, *SINGLE_RESPONSES[:2], BATCH_RESPONSE]
-        other = Queue(queue._channel, "other", None)
+        other = Queue(queue._channel, "other")
         last = [other.send(b"a"), queue.send(b"b"), queue.send_many(TEN)]
         await asyncio.gather(*map(queue.send, TEN), *last)
         assert [args for _, args in node.requests] == [

@@ -12,7 +12,7 @@ from typing import Any
 import pydantic
 import pytest
 
-from dss.client import Client, Indeterminate, Invalid, Queue, Worker, connect
+from dss.client import Client, Conflict, Indeterminate, Invalid, Queue, Worker, connect
 from dss.client.transport.queue_router import QueueRouter
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import dead_letter_reasons, running, with_worker
@@ -237,3 +237,16 @@ def test_response_to_a_send_is_lost__the_task_is_stored_once(monkeypatch) -> Non
 
     monkeypatch.setattr(QueueRouter, "request", lossy)
     with_worker(scenario)
+
+
+def test_nodes_below_level_8__refuse_tasks_with_the_remedy_but_not_messages() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        mail = worker.task("mail", result_ttl=60)(lambda: None)
+        await queue.create()
+        message_id = await queue.send("plain")
+        assert (await queue.status(message_id)).state == "waiting"
+        for call in (mail.send, lambda: mail.status(message_id), lambda: mail.result(message_id)):
+            with pytest.raises(Conflict, match="level 8"):
+                await call()
+
+    with_worker(scenario, level=7)
