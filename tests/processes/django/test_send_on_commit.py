@@ -30,7 +30,7 @@ def view(task):
     before = queue.stats()["ready"]
     with transaction.atomic():
         to = ["committed"]
-        task.send_on_commit(to)
+        task_id = task.send_on_commit(to)
         to.clear()
         with suppress(KeyError), transaction.atomic():
             task.send_on_commit("rolled back")
@@ -41,6 +41,7 @@ def view(task):
         with raises(aio.Invalid, match="priority"):
             task.with_options(priority=99).send_on_commit("urgent")
         assert queue.stats()["ready"] == before
+    assert queue.status(task_id).args == '[["committed"]]'
 
 async def main():
     async with aio.connect() as other:

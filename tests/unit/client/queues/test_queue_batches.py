@@ -122,9 +122,7 @@ def test_unknown_outcome_and_then_a_refusal__stays_unknown(
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.responses = [results(UNKNOWN), results(UNAVAILABLE)]
-        [got] = await Queue(channel, "q").send_many(
-            [NewMessage("a", dedup_id="a")], check=False
-        )
+        [got] = await Queue(channel, "q").send_many([NewMessage("a", dedup_id="a")], check=False)
         assert isinstance(got.error, Indeterminate)
 
     run_with_fake_node(scenario)
