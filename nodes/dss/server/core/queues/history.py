@@ -62,6 +62,7 @@ _COPIED: Final = (
     TASK_HIGH,
     TASK_LOW,
 )
+_NO_REPORT: Final = FailureReport()
 
 
 class History(MessageIndex):
@@ -187,6 +188,7 @@ def last_failure(failure: Failure, ending: Ending) -> Failure:
         failure = replace(failure, reason="")
     if ending.report is None:
         return failure
-    earlier = failure.report or FailureReport()
-    report = replace(ending.report, traceback=earlier.traceback, exception=earlier.exception)
+    report, earlier = ending.report, failure.report or _NO_REPORT
+    if report.traceback != earlier.traceback or report.exception != earlier.exception:
+        report = replace(report, traceback=earlier.traceback, exception=earlier.exception)
     return replace(failure, report=report)

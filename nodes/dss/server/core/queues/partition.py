@@ -404,7 +404,9 @@ class Partition:
         """Update what refers to rows of `index` that leave `queue` and its dead letters."""
         # A task has a record, which must not appear to be an ordinary message once it has expired.
         plain = sequences
-        if index.tasks.count:
+        if index.tasks.count == index.totals.messages:
+            plain = ()
+        elif index.tasks.count:
             plain = list(compress(sequences, map(not_, span.values(KIND))))
         if plain:
             self.recent_endings.add(queue.name, queue.incarnation, plain, outcome, log_ms, moved_to)

@@ -304,7 +304,8 @@ class RecordStore:
                 payload_bytes = _payload_bytes(span, position)
                 self.keep(sequence)
             if ttl_ms != batch_ttl_ms or not batch:
-                self._append_fields(queue, batch_ttl_ms, batch, kept_bytes, now_ms)
+                if batch:
+                    self._append_fields(queue, batch_ttl_ms, batch, kept_bytes, now_ms)
                 batch, batch_ttl_ms, kept_bytes = [], ttl_ms, 0
                 expires_at_ms = now_ms + retention_ms(ttl_ms)
             failure = usual

@@ -72,6 +72,11 @@ class TaskRows:
 
     def columns_of(self, messages: Sequence[Message]) -> dict[int, Sequence[int]]:
         """Return the keys and kinds of rows that the caller adds next. See `task_of`."""
+        if len(messages) == 1:  # The steps for a batch cost more than they save.
+            if (task := task_of(messages[0])) is None:
+                return {}
+            high, low = KEY_HALVES.unpack(task[0])
+            return {TASK_HIGH: (high,), TASK_LOW: (low,), KIND: (self.number_of(task[1]),)}
         all_headers = [message.headers or {} for message in messages]
         texts = [
             headers[KIND_HEADER] if KIND_HEADER in headers and ID_HEADER in headers else ""
