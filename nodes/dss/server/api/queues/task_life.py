@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import Invalid
+from dss.base.task_ids import fitting_name
 from dss.server.api.common.audit import TASK_CANCELLED
 from dss.server.api.common.callers import Caller
 from dss.server.api.common.routes import Route
@@ -166,6 +167,12 @@ async def _history(
     partition, sequence = numbers or (None, None)
     task_id = None if numbers else args.id
     wanted = Filter(sequence, key=key_hash(args.key) or None)
+    if task_id is not None:
+        indexed_key = await service.situations.indexed_key(await service.get(queue), task_id)
+        if indexed_key is not None:
+            wanted, task_id = msgspec.structs.replace(wanted, task_key=indexed_key), None
+    if args.name is not None:
+        wanted = msgspec.structs.replace(wanted, task_name=fitting_name(args.name))
     request = PeekRequest(
         queue,
         args.limit,

@@ -113,12 +113,13 @@ class BulkCancellation:
 
     async def _cancel_matches(self, state: str | None) -> None:
         conditions = self._conditions
+        name = conditions.name and fitting_name(conditions.name)
         # Newest first, so that the request ends even while producers keep sending.
         request = PeekRequest(
             self._entry.name,
             BATCH_ITEMS_MAX,
             newest=True,
-            wanted=Filter(state=state, key=key_hash(conditions.key) or None),
+            wanted=Filter(state=state, key=key_hash(conditions.key) or None, task_name=name),
             text=conditions.search,
             by_words=conditions.by_words,
         )
