@@ -8,6 +8,7 @@ from typing import Final
 
 _OWN_MODULES: Final = (
     "dss.client.worker.",
+    "dss.client_common.processes.",
     "dss.django_tasks.",
     "dss.otel.",
     "dss.dramatiq.",
