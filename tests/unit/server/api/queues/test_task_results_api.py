@@ -80,6 +80,22 @@ def test_merged_send__leads_to_the_surviving_task_and_its_result():
     with_jobs(scenario)
 
 
+@pytest.mark.parametrize("partitions", [1, 4])
+def test_history_by_id__lists_each_run_and_reads_no_other_entry(monkeypatch, partitions):
+    monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 4)
+
+    async def scenario(jobs):
+        runs = [await jobs.send_indexed_celery("order-42", key=key) for key in "abc"]
+        for number in range(20):
+            await jobs.send_indexed_celery(f"other-{number}")
+        await jobs.post("purge")
+        _, page = await jobs.setting.get("jobs/tasks/history?id=order-42")
+        assert (sorted(one["id"] for one in page["items"]), page["next"]) == (sorted(runs), None)
+        assert sorted(await jobs.ids(id="order-42", limit=1)) == sorted(runs)
+
+    with_jobs(scenario, HISTORY | {"partitions": partitions})
+
+
 ENDS = {
     "succeeded": lambda jobs, sent: jobs.succeed(1),
     "failed": lambda jobs, sent: jobs.finish("reject", reason="KeyError: 'a'"),
@@ -289,6 +305,21 @@ def test_result__is_readable_by_exactly_the_tokens_that_may_read_its_former_cach
     with_jobs(scenario, guard=Guard([token_spec("all"), *tokens]))
 
 
+def test_token_that_cannot_peek__gets_a_generated_id_but_no_name_and_no_chosen_id():
+    sender = token_spec("sender", "jobs", actions=["queue.send"])
+
+    async def scenario(jobs):
+        sent = await jobs.send_task("secret")
+        chosen = await jobs.send_indexed_celery("secret-order")
+        await jobs.succeed(1)
+        jobs.setting.http.headers.update(bearer_of("sender"))
+        statuses = [await jobs.status(task_id) for task_id in (sent, chosen)]
+        assert [status.get("task_id") for status in statuses] == [sent, None]
+        assert "secret" not in str(statuses)
+
+    with_jobs(scenario, guard=Guard([token_spec("all"), sender]))
+
+
 def test_django_task_without_a_result__has_its_message_and_its_error():
     async def scenario(jobs):
         sent = await jobs.send_task(framework="django")
@@ -375,8 +406,8 @@ def test_records__count_in_their_own_budget_and_keep_their_queue_from_expiring()
     async def scenario(jobs):
         service = jobs.setting.services[0]
         await jobs.send_task()
-        await jobs.succeed("x" * 50_000)
-        await until(lambda: service.capacity.own().record_disk.used > 50_000)
+        await jobs.succeed("x" * 100_000)
+        await until(lambda: service.capacity.own().record_disk.used > 100_000)
         assert service.capacity.own().disk.used < 1_000
         assert (await jobs.setting.get("jobs/stats"))[1]["records"] == 1
         await jobs.configure("idle", expires_ms=3_600_000)

@@ -23,7 +23,7 @@ from dss.server.services.queues.tasks.lookups import LEADER_BACKOFF_S, Lookups, 
 IdKind = Literal["message", "task"]
 
 RETRY_BY_SENDING: Final = ("celery", "dramatiq")
-"""The frameworks that retry a task in a new message. Their ids do not spell their keys."""
+"""The frameworks that retry a task in a new message."""
 _MESSAGE_ID: Final = re.compile(r"([0-9]{1,4})-([0-9]{1,18})")
 _CLOCK_SEQUENCE_MIN: Final = 2**40
 """Sequence numbers follow the clock, so an id with a smaller one may be an application's own."""
@@ -166,6 +166,14 @@ class Situations:
                 for wait in waits:
                     wait.cancel()
 
+    async def indexed_key(self, entry: QueueEntry, task_id: str) -> bytes | None:
+        """Return the key of a task's messages, or None if only their payloads may have its id."""
+        key = task_key(task_id)
+        stored = await self._lookups.by_key(entry, key)
+        # A worker of 0.4.0 sends the retry of an indexed task without the headers.
+        may_have_others = not stored.is_known or stored.framework in RETRY_BY_SENDING
+        return None if stored.has_unindexed and may_have_others else stored.task_key or key
+
     async def check_unambiguous(self, entry: QueueEntry, situation: Situation) -> None:
         """Raise Conflict if a message's id is also the id that a sender has given another task."""
         other = await self._lookups.by_key(entry, task_key(situation.id))
@@ -234,8 +242,8 @@ def situation_of(queue: str, stored: Stored, asked_id: str = "") -> Situation:
         task_id = asked_id
     elif message is not None and task is not None and task.id and task.id != message.id:
         task_id = task.id
-    elif stored.task_key is not None and stored.framework not in RETRY_BY_SENDING:
-        task_id = stored.task_key.hex()
+    elif stored.task_key is not None and stored.framework == "worker":
+        task_id = stored.task_key.hex()  # Only these ids always spell their keys.
     return Situation(stored_state(queue, stored), stored, task_id)
 
 
