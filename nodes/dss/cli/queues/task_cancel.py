@@ -15,6 +15,9 @@ from dss.cli.queues.nodes import QueueClient, warn, with_retries
 from dss.cli.queues.peek import search_query
 from dss.cli.queues.task_status import LOOKUP_WAIT_MS, Status, ending, subject, unknown_task
 
+START_REPORT_S: Final = 2.0
+"""How long a worker may need to report that it has started a prefetched task."""
+POLL_S: Final = 0.1
 _CONDITIONS: Final = ("name", "key", "state", "search")
 
 
@@ -36,7 +39,15 @@ def cancel_waiting(args: argparse.Namespace) -> int:
 
 def interrupt(args: argparse.Namespace) -> int:
     """Cancel a task, if it is running."""
-    return _cancel_one(args, TaskState.RUNNING)
+    deadline_s = time.monotonic() + START_REPORT_S
+    while True:
+        try:
+            return _cancel_one(args, TaskState.RUNNING)
+        except Problem as problem:
+            # A task that has just started still counts as waiting.
+            if problem.code != "not_running" or time.monotonic() >= deadline_s:
+                raise
+        time.sleep(POLL_S)
 
 
 def _cancel_one(args: argparse.Namespace, state: TaskState | None) -> int:

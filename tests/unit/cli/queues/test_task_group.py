@@ -22,6 +22,7 @@ TASK = {"id": "0-1", "task": {"framework": "celery", "name": "export", "id": "t"
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch):
     monkeypatch.setattr("dss.cli.queues.nodes.RETRY_BACKOFF_S", 0)
+    monkeypatch.setattr("dss.cli.queues.task_cancel.START_REPORT_S", 0)
 
 
 class Jobs:
@@ -262,6 +263,13 @@ def test_cancel__is_retried_if_its_response_is_lost(serve):
     node = serve({CANCEL: cancel})
     assert run_on(node, "task", "cancel", "jobs", "t") == 0
     assert len(requests_to(node)) == 2
+
+
+def test_interrupt__waits_for_the_report_of_a_recent_start(serve, monkeypatch):
+    monkeypatch.setattr("dss.cli.queues.task_cancel.START_REPORT_S", 60)
+    refusal = (409, {"code": "not_running", "detail": "the task is waiting"})
+    node = serve({CANCEL: replies(refusal, (200, TASK | {"state": "cancelled"}))})
+    assert run_on(node, "queue", "interrupt", "jobs", "t") == 0
 
 
 def test_rerun__makes_one_request_and_warns_if_the_earlier_result_stays(serve, capsys):

@@ -190,7 +190,11 @@ def test_one_key__is_listed_counted_and_purged_in_any_queue(settings):
         for node in (1, 2, 3):
             stats = (await setting.get("jobs/key?key=x/y", node))[1]
             assert [stats[name] for name in ("ready", "leased", "delayed", "dead")] == [1] * 4
-            for path, found in (("messages?search=OTHER", 1), ("dead?key=x/y", 1), ("dead?key=x", 0)):
+            for path, found in (
+                ("messages?search=OTHER", 1),
+                ("dead?key=x/y", 1),
+                ("dead?key=x", 0),
+            ):
                 assert len((await setting.get(f"jobs/{path}", node))[1]["items"]) == found
         assert (await queue.purge(key=""), await queue.purge(key="x/y")) == (0, 2)
         assert {one.key for one in await queue.peek(state="ready")} == {None, "other"}
