@@ -310,8 +310,8 @@ class Inbox:
 
     def _release_started(self) -> None:
         """Release the tasks that wait for `continue_starts`, because the main loop is ending."""
-        with suppress(IndexError):
-            while True:
+        with suppress(IndexError):  # Celery's thread has just taken the last one.
+            while self.started:
                 delivery, _ = self.started.popleft()
                 delivery.subscription.undo_start(delivery.message)
                 self._release([delivery])
