@@ -93,7 +93,7 @@ def finds(search, item):
         ("order=42", [{"order": 42}], [{"order": 7, "count": 42}]),
         ('"42', [42], [142]),
         ("'ann' - 42", [["Ann", 42]], [["Anna", 42]]),
-        ("O'Brien", ["o'brien", "O’Brien", '"O\'Brien"'], ["Brien"]),
+        ("O'Brien", ["o'brien", "O\u2019Brien", '"O\'Brien"'], ["Brien"]),
         ("GRÖSSE", ["Größe", "Gro\u0308ße"], ["Größen", "Übergröße"]),
         ("istanbul", ["İstanbul"], []),
         ("ber", ["ber"], ["über"]),
