@@ -41,7 +41,8 @@ def _plan(seed: int) -> Plan:
     plan.fault_every_ms, plan.down_ms_max = rng.choice([400.0, 1_000.0]), 600.0
     plan.leader_target_chance, plan.new_leader_crash_chance = 0.9, 0.0
     plan.has_calm_periods = False
-    plan.queues.tasks = True
+    # A backup must read the pages faster than the jobs fill them.
+    plan.queues.tasks, plan.queues.page_records, plan.queues.record_page_bytes = True, 8, 32_768
     plan.snapshot_every_entries, plan.chunk_bytes = rng.choice([20, 100]), 100_000
     return plan
 

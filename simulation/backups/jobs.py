@@ -46,7 +46,12 @@ TEMPORARY: Final = "temporary"
 KIND: Final = TaskKind("worker", 3_600_000, "step")
 
 Step = tuple[int, int]
-"""A job and the number of one of its steps. Each step is a task."""
+"""A job and the number of one of its steps."""
+
+
+def has_task_ids(job: int) -> bool:
+    """Return True for a third of the jobs. Their results accumulate, and prolong each backup."""
+    return job % 3 == 0
 
 
 def task_id(job: int, step: int) -> str:
@@ -66,7 +71,7 @@ class Jobs:
     Attributes:
         steps: the highest step of each job whose send has been acknowledged.
         ended: the (partition, sequence number) of the messages whose end has been acknowledged.
-        places: the queue and the partition of each step whose send has begun.
+        places: the queue and the partition of each task whose send has begun.
         succeeded: the steps whose result has been acknowledged.
     """
 
@@ -102,8 +107,10 @@ class Jobs:
         partitions = _partitions(entry)
         is_ordered = entry.settings.ordered
         partition = partitions[key % len(partitions)] if is_ordered else rng.choice(partitions)
-        self.places[job, step] = entry.name, partition
-        headers = {ID_HEADER: task_id(job, step), KIND_HEADER: KIND.header}
+        headers = None
+        if has_task_ids(job):
+            self.places[job, step] = entry.name, partition
+            headers = {ID_HEADER: task_id(job, step), KIND_HEADER: KIND.header}
         item = MessageWithOptions(
             Message(b"%d %d" % (job, step), headers=headers, key=str(key)),
             delay_ms=rng.choice([0, 0, 0, 100]),
@@ -126,7 +133,7 @@ class Jobs:
                 yield partition, self._rng.choice([Nack, Reject])(queue, (receipt,))
                 continue
             job, step = map(int, self._body_of(partition, one).split())
-            if may_fail and step % 4 == 0:
+            if may_fail and has_task_ids(job) and step % 2 == 0:
                 yield partition, Start(queue, (receipt,), 1_000, at_most_once=True)
             sent = yield from self._send(job, step + 1)
             if may_fail and self._rng.random() < 0.1:
@@ -139,12 +146,15 @@ class Jobs:
 
     def _acknowledge(self, queue: str, partition: int, done: dict[Step, tuple[int, int]]) -> Client:
         receipts = tuple(done.values())
-        results = tuple(TaskResult(result_of(*step), KIND.result_ttl_ms) for step in done)
+        results = tuple(
+            TaskResult(result_of(*step), KIND.result_ttl_ms) if step in self.places else None
+            for step in done
+        )
         ack = AckWithResults(queue, receipts, ending=Ending(SUCCEEDED), results=results)
         status, settled = yield partition, ack
         if status == 200 and not settled.stale:
             self.ended.update((partition, sequence) for sequence, _ in receipts)
-            self.succeeded.update(done)
+            self.succeeded.update(done.keys() & self.places.keys())
 
     def _replace(self, job: int, step: int, queue: str, partition: int, sequence: int) -> Client:
         """Send a step's successor without receiving that step, and then cancel it."""

@@ -36,8 +36,8 @@ JOBS: Final = 16
 CONSUMERS: Final = 3
 BACKUPS: Final = 3
 ATTEMPTS_MAX: Final = 5
-ROUNDS_MAX: Final = 200
-"""How often the restored cluster's queues are polled before a job counts as lost."""
+ROUNDS_MAX: Final = 100
+"""How often the restored cluster's queues are polled in vain before a job counts as lost."""
 
 
 class Restored:
@@ -108,10 +108,13 @@ class Restored:
                 back = ended & {(machine.partition, row.sequence) for row in machine.messages(name)}
                 assert not back, f"{back} had ended before the backup began"
         jobs = Jobs(self.metadata, random.Random(0), self._body_of)
-        for _ in range(ROUNDS_MAX):
+        idle_rounds = progress = 0
+        while idle_rounds < ROUNDS_MAX:
             lost = [job for job, step in reached.items() if jobs.steps.get(job, 0) <= step + 1]
             if not lost:
                 break
+            before, progress = progress, sum(jobs.steps.get(job, 0) for job in lost)
+            idle_rounds = idle_rounds + 1 if progress == before else 0
             for partition in range(PARTITIONS):
                 self._run(jobs.redrive(partition))
             for queue, partition in jobs.sources():
