@@ -182,7 +182,7 @@ def test_scoped_tokens__a_missing_right_never_makes_a_task_gone(tmp_path, reques
     tokens = [
         token_entry("admin", role="admin"),
         token_entry("reader", "dss/results/", actions=["cache.read"]),
-        token_entry("manager", "tasks", actions=["queue.manage"]),
+        token_entry("manager", "tasks", actions=["queue.manage", "queue.describe"]),
     ]
     env = {"AUTH_TOKENS": json.dumps(tokens), "DSS_TOKEN": secret_of("admin")}
     guarded = Cluster(tmp_path / "data", (1, 1, 1), env)
@@ -205,7 +205,11 @@ def test_scoped_tokens__a_missing_right_never_makes_a_task_gone(tmp_path, reques
     with pytest.raises(TaskFailed, match="it was cancelled"):
         reader.result(sent)
 
-    assert manager.cancel(other).state == "cancelled"
+    # The manager may not see names, but its worker still knows only its own tasks.
+    manager._worker.task("import")(lambda: None)
+    foreign = admin._worker.task("foreign")(lambda: None).send()
+    assert manager._worker.cancel(foreign).state == "unknown"
+    assert manager._worker.cancel(other).state == "cancelled"
     assert_cancelled(admin, other)
 
 

@@ -14,7 +14,7 @@ from dss.base.task_states import UNFINISHED, TaskState
 class TaskStatus:
     """The state of a task. A field is None if it does not apply, or is not known.
 
-    A bearer token needs `queue.peek` for the task's arguments, key, progress and error.
+    A bearer token needs `queue.peek` for the task's name, arguments, key, progress and error.
 
     Example:
         def summary(status: TaskStatus) -> str:

@@ -249,8 +249,14 @@ class Lookup:
 
     async def _in_queue(self, queue: str, known_id: str, op: str = "task.status") -> _Sighting:
         response = await self._request(op, queue, self._named(known_id))
-        if len(self.tasks) != 1 and self._is_foreign(response, known_id):
+        if len(self.tasks) == 1 or response["state"] == TaskState.UNKNOWN:
+            return _Sighting(queue, response, known_id)
+        if self._is_foreign(response, known_id):
             response = _UNKNOWN
+        elif not response.get("name"):  # The token may not peek, so the node compares the names.
+            named = [self._named(known_id, task) for task in self.tasks]
+            found = await asyncio.gather(*[self._request(op, queue, args) for args in named])
+            response = next((own for own in found if own["state"] != TaskState.UNKNOWN), _UNKNOWN)
         return _Sighting(queue, response, known_id)
 
     async def _row(self) -> tuple[OutboxBase, Row] | None:
@@ -291,11 +297,11 @@ class Lookup:
             return _Sighting(row.queue, _UNKNOWN, row=row)
         return _Sighting(row.queue, response, None, outbox, row)
 
-    def _named(self, known_id: str) -> dict[str, str]:
+    def _named(self, known_id: str, task: OwnedTask | None = None) -> dict[str, str]:
         """Return the arguments that name the task. No id makes a node search for another kind."""
         named = {"id": known_id, "by": "task" if is_own_id(known_id[:32]) else "message"}
-        if len(self.tasks) == 1:
-            name = self.tasks[0].name
+        if task is not None or len(self.tasks) == 1:
+            name = (task or self.tasks[0]).name
             named["name"] = name if len(name) <= TASK_TEXT_CHARS_MAX else fitting_name(name)
         return named
 
