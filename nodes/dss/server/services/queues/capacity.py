@@ -21,7 +21,7 @@ does not fall reliably when messages are deleted. The RSS corrects that estimate
 
 On disk, sends must leave DISK_RESERVE_BYTES free (at most 1/8 of the volume), plus the space to
 rewrite every snapshot. Payloads in files are not part of any snapshot, so they count only once.
-Ended records may take a third of the remaining space (tasks/record_budget.py).
+Ended records may take a third of the remaining space (record_budget.py).
 """
 
 import asyncio

@@ -39,6 +39,7 @@ from dss.server.services.queues.receive.downlinks import Downlinks
 from dss.server.services.queues.receive.receiver import Receiver, ReceiveRequest
 from dss.server.services.queues.receive.settlements import Settlements
 from dss.server.services.queues.receive.workers import Workers
+from dss.server.services.queues.record_budget import RecordBudget
 from dss.server.services.queues.registry import PRESERVED_SETTINGS, Registry
 from dss.server.services.queues.replicas.leadership import LeaderBalancer
 from dss.server.services.queues.replicas.moves import Moves
@@ -57,7 +58,6 @@ from dss.server.services.queues.tasks.bulk_cancellations import BulkCancellation
 from dss.server.services.queues.tasks.cancellations import Cancellations
 from dss.server.services.queues.tasks.lookups import Lookups
 from dss.server.services.queues.tasks.notifier import Notifier, Rights
-from dss.server.services.queues.tasks.record_budget import RecordBudget
 from dss.server.services.queues.tasks.reruns import Reruns
 from dss.server.services.queues.tasks.result_reads import ResultReads
 from dss.server.services.queues.tasks.situations import Situations

@@ -11,8 +11,8 @@ from dss.base.task_ids import new_task_id
 from dss.server.api.common.auth import Guard
 from dss.server.api.queues import stream_results
 from dss.server.observe.resources import Usage
+from dss.server.services.queues import record_budget
 from dss.server.services.queues.admin import peek
-from dss.server.services.queues.tasks import record_budget
 from helpers.in_process.task_jobs import HISTORY, task_headers, with_jobs
 from helpers.inputs.token_specs import bearer_of, token_spec
 from helpers.waiting import until

@@ -38,8 +38,8 @@ from dss.server.core.queues.sizes import send_memory
 from dss.server.core.queues.task_lookup import look_up
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.capacity import Capacity, Report
+from dss.server.services.queues.record_budget import RecordBudget, stores_result
 from dss.server.services.queues.replicas.partitions import Partitions
-from dss.server.services.queues.tasks.record_budget import RecordBudget, stores_result
 
 log = logging.getLogger("dss.queues")
 

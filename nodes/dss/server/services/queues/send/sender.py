@@ -33,13 +33,13 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.flow import needs_one_partition
 from dss.server.core.queues.sizes import messages_memory
 from dss.server.services.admission.writes import WriteWindow
+from dss.server.services.queues.record_budget import RESULTS_FULL, stores_result
 from dss.server.services.queues.registry import Registry
 from dss.server.services.queues.replicas.partitions import Partitions, ResultFuture, gather_results
 from dss.server.services.queues.replicas.reconcile import submit_configure
 from dss.server.services.queues.scheduler import AnySend, Scheduler
 from dss.server.services.queues.send.queue_limits import QueueLimits, has_limits
 from dss.server.services.queues.send.unique_tasks import UniqueTasks
-from dss.server.services.queues.tasks.record_budget import RESULTS_FULL, stores_result
 from dss.server.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
 
 STICKY_MESSAGES: Final = 100

@@ -7,5 +7,5 @@
 * `attempts.py`: adds what only the workers' heartbeats know.
 * `cancellations.py`, `bulk_cancellations.py`, `reruns.py`: the operations that change tasks.
 * `notifier.py`: completes those operations in the cache.
-* `upkeep.py`, `record_budget.py`: a leader's periodic work, and its decisions about records.
+* `upkeep.py`: a leader's periodic work, and the notifications of late cancellations.
 """
