@@ -1,5 +1,6 @@
 """The backend class: its settings, enqueueing a task, and reading its result."""
 
+import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -185,6 +186,10 @@ class DssBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no types
         record = self._find(result_id) if is_result_id(result_id) else None
         if record is None or record.submission.id != result_id:
             raise exceptions.TaskResultDoesNotExist(result_id)
+        # A failure expires like a return value, although its dead letter or its record remains.
+        age_s = time.time() - (record.finished_s or math.inf)
+        if record.status == "FAILED" and age_s > (self.result_ttl_s or 0):
+            raise exceptions.TaskResultDoesNotExist(f"{result_id} has failed, and has expired")
         attempt = current_attempt.get()
         is_own = attempt is not None and attempt.task_id == result_id
         if is_own and record.status == "READY":  # The queue has not recorded its start yet.

@@ -161,8 +161,6 @@ async def _record(
     state = response["state"]
     if stored is None and state in (TaskState.SUCCEEDED, TaskState.ACKNOWLEDGED, TaskState.UNKNOWN):
         raise TaskResultDoesNotExist(f"{result_id} has no result: {gone_reason(response)}")
-    if state == TaskState.FAILED and found.body.get("result_missing") == "expired":
-        return None
     own_id = call.submission.id
     record = Record.of(call, queue)
     record.apply(response)
