@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -89,7 +90,8 @@ def test_cancel_with_processes__the_child_is_killed_and_the_log_names_the_task(c
         assert export.result(export.send("next")) == "next"
         process.terminate()
         out, log = process.communicate(timeout=60)
-    assert (out, f"export {sent} was cancelled: killing worker process" in log) == ("next\n", True)
+    assert out == "next\n"
+    assert re.search(rf"export {sent} \(message \S+\) was cancelled: killing worker process", log)
 
 
 @pytest.mark.parametrize("processes", [0, 1])
@@ -104,7 +106,7 @@ def test_cancel_while_the_worker_is_stalled__it_stops_the_task_once_it_resumes(
         os.killpg(process.pid, signal.SIGCONT)
         process.terminate()  # The worker then waits for the task, which never ends by itself.
         _, log = process.communicate(timeout=60)
-    assert f"export {sent} was cancelled" in log
+    assert re.search(rf"export {sent} \(message \S+\) was cancelled", log)
     assert_cancelled(export, sent)
 
 
