@@ -155,6 +155,15 @@ groups:
       summary: '{{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages'
       description: A backlog is growing, or the node's disk is filling up. At about 90% the node refuses sends to the largest queue with 429 `queue_full`.
       runbook: docs/reference/runbook.md#dssqueuenodefilling
+  - alert: DssTaskResultsFilling
+    expr: dss_queue_records_used_bytes >= 0.7 * dss_queue_records_capacity_bytes
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.node }} has used 70% of its {{ $labels.resource }} for task results'
+      description: Tasks store results faster than those expire. At 90%, sends of tasks with a result fail with 429 `results_full`.
+      runbook: docs/reference/runbook.md#dsstaskresultsfilling
   - alert: DssQueueSendsRefused
     expr: sum by (resource) (increase(dss_queue_refused_total[5m])) > 0
     for: 0s
