@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dss.server.core.queues import endings, record_store
+from dss.server.core.queues import endings, record_store, task_snapshots
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.task_lookup import Found, Unread, look_up
 from dss.server.core.queues.task_records import TaskRecord
@@ -121,8 +121,9 @@ class TaskChecks:
     def _check_reclaimed(self, machine: QueueMachine, has_new_pages: bool) -> None:
         """Learn which pages have gone. After a complete trim, all expired ones must have."""
         model, tasks = self._model, self._model.tasks
-        live = machine.live_payloads()
-        present = {*live.sequences(0, live.through), *machine.payloads.copy()}
+        # A row may keep a payload for longer than its record does, so ask only the records.
+        parts = task_snapshots.live_payloads(machine.records)
+        present = {number for part in parts for number, _ in part.sizes()}
         model.counts["pages_dropped"] += len(tasks.stored.keys() - present)
         tasks.stored = {at: until_ms for at, until_ms in tasks.stored.items() if at in present}
         if not tasks.is_trimmed:
@@ -140,7 +141,7 @@ class TaskChecks:
             waited_ms = now_ms - self._expired_since_ms
             assert waited_ms <= record_store.PAGE_AGE_MS, f"{machine.record_totals} have expired"
         for number, until_ms in () if has_new_pages else tasks.stored.items():
-            assert now_ms < until_ms or model.has_row(number), f"payload {number} is not reclaimed"
+            assert now_ms < until_ms, f"payload {number} is not reclaimed"
 
 
 def check_found(

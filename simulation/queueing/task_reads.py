@@ -81,5 +81,8 @@ class TaskReader:
         if index >= self._sim.witnesses[self._load.gid].top:
             check_found(self._model, queue, wanted, found)
         elif found is not None and (record := found.record) is not None:
-            problems = [record_problem(record, each) for each in queue.tasks.endings[wanted]]
+            is_own = found.is_alias or wanted in (record.key, record.sequence)
+            assert is_own, f"{wanted!r} leads to {record}, another task"
+            ended = queue.tasks.endings[record.sequence]
+            problems = [record_problem(record, each) for each in ended]
             assert not all(problems), f"{wanted!r} leads to {record}: {problems}"
