@@ -41,7 +41,7 @@ async def run_command(args: argparse.Namespace) -> None:
             print("sent", await deliver.send(args.url, args.event))
         elif args.command == "dead":
             async for letter in queue.dead_letters():
-                print(letter.id, letter.reason)
+                print(letter.task_id, letter.reason)
         else:
             print("sent again:", await queue.redrive())
 

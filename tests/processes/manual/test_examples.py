@@ -147,16 +147,16 @@ def test_webhooks__failed_delivery_is_retried_dead_lettered_and_redriven(
     examples.env |= {"WEBHOOK_QUEUE": name, "WEBHOOK_BACKOFF_S": "0.05"}
     url = f"http://127.0.0.1:{receiver.server_port}/hook"
     worker = examples.start("webhooks", "work")
-    message_id = examples.run("webhooks", "send", url, '{"order": 42}').split()[-1]
+    task_id = examples.run("webhooks", "send", url, '{"order": 42}').split()[-1]
     with sync.connect(cluster.endpoints()) as client:
         queue = client.queue(name)
         wait_until("the message is a dead letter", lambda: list(queue.dead_letters()), TIMEOUT_S)
-    assert receiver.requests == [(message_id, {"order": 42})] * 3
-    assert examples.run("webhooks", "dead").startswith(f"{message_id} ClientResponseError: 500")
+    assert receiver.requests == [(task_id, {"order": 42})] * 3
+    assert examples.run("webhooks", "dead").startswith(f"{task_id} ClientResponseError: 500")
 
     receiver.status = 200
     assert examples.run("webhooks", "redrive") == "sent again: 1\n"
-    examples.wait_for(worker, f"delivered {message_id}")
+    examples.wait_for(worker, f"delivered {task_id}")
     worker.terminate()
     assert worker.wait(TIMEOUT_S) == 0
 

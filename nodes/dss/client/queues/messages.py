@@ -5,12 +5,14 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.task_ids import ID_HEADER
+
 
 class _Content(msgspec.Struct, frozen=True, kw_only=True):
     """The fields that received, peeked and dead messages share."""
 
     id: str
-    """The id that `send` returned."""
+    """The id that `Queue.send` returned. A task's own id is `task_id`."""
     body: Any = None
     """The JSON value that was sent; None for bytes."""
     body_bytes: bytes | None = None
@@ -27,6 +29,11 @@ class _Content(msgspec.Struct, frozen=True, kw_only=True):
     """The number of delivery attempts, not counting deliveries that ended with `release` or that a
     worker never started. After `max_deliveries` attempts, the message becomes a dead letter.
     """
+
+    @property
+    def task_id(self) -> str | None:
+        """The id that the sender of a task has got. None for a plain message or a task of 0.4.0."""
+        return self.headers.get(ID_HEADER)
 
     @property
     def data(self) -> bytes:
