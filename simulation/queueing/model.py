@@ -368,6 +368,8 @@ class PartitionModel:
         self.counts["results_refused"] += bool(result and tasks.refuses_results)
         expected = tasks.ending(sequence, task, ending, result, self.unix_ms)
         expected.attempts, expected.deliveries = message.failed, message.deliveries
+        expected.retried = message.retried
+        expected.may_lack_retries = self._sweep_items_max < SWEEP_ITEMS_MAX
         queue.tasks.add(expected, (sequence, *message.keys))
         self.just_finished.update([sequence, task.key] if task else [sequence])
         if message.aliases and result is not None:  # An alias also outlasts a refused result.
@@ -447,13 +449,19 @@ class PartitionModel:
             # The simulation scales the limit on distinct failures down to that of a sweep.
             message.errors = (reason, "") if self._sweep_items_max < SWEEP_ITEMS_MAX else (reason,)
         once_more = message.leased and message.final_delivery
+        retried = message.retried
+        is_django = message.task is not None and message.task.kind.framework == "django"
+        if is_django and message.leased and message.dead_headers is None:
+            retried = (*retried, message.failed)
         message.leased, message.until_ms = False, 0
         if once_more and message.failed == queue.settings.max_deliveries:
             self.counts["final_deliveries"] += 1
+            message.retried = retried
             self._redeliver(queue, sequence, 0)
         elif message.failed >= queue.settings.max_deliveries:
             self._dead_letter(queue, sequence, cause, reason, report)
         else:
+            message.retried = retried
             self._redeliver(queue, sequence, delay_ms)
 
     def _redeliver(self, queue: QueueModel, sequence: int, delay_ms: int) -> None:
@@ -487,6 +495,7 @@ class PartitionModel:
         message.errors = (reason,)
         self._record(queue, sequence, message, Ending(endings.FAILED, reason), result)
         message.leased = message.cancelled = False
+        message.retried = ()  # Only the record keeps them.
         if target and target.settings.is_enforced and (limit := target.settings.max_bytes):
             held = [*target.messages.values(), *(letter.message for letter in target.dead.values())]
             if sum(each.size for each in held) >= limit:

@@ -33,6 +33,7 @@ class ModelMessage(msgspec.Struct):
         at_most_once: True if the current lease was started with that option.
         expired_receipt: the number of the receipt with which an ack is accepted late, or 0.
         is_counted: True if `failed` includes the attempt of that receipt.
+        retried: the numbers of the retried attempts of a Django task.
     """
 
     body: bytes
@@ -64,6 +65,7 @@ class ModelMessage(msgspec.Struct):
     at_most_once: bool = False
     expired_receipt: int = 0
     is_counted: bool = False
+    retried: tuple[int, ...] = ()
 
     @property
     def keys(self) -> tuple[bytes, ...]:

@@ -230,7 +230,12 @@ def _is_hidden(ending: ModelEnding, later: list[ModelEnding], kept: list[ModelEn
 
 def record_problem(record: TaskRecord, ending: ModelEnding) -> str:
     """Return how a record differs from an ending, or "" if it does not."""
+    retried = [attempt.number for attempt in record.report.retries] if record.report else []
+    expected_retries = [*ending.retried[:1], *ending.retried[1:][-9:]]
+    if ending.may_lack_retries:
+        expected_retries = [number for number in retried if number in ending.retried]
     comparisons = {
+        "retries": (retried, expected_retries),
         "key": (record.key, ending.key),
         "name": (record.name, ending.name),
         "outcome": (record.outcome, ending.outcome),

@@ -47,6 +47,8 @@ class ModelEnding(msgspec.Struct):
         result_ttl_ms: the TTL of the result that the consumer has sent, even if it was refused.
         is_optional: True if a trim may drop the record before `kept_until_ms`.
         may_be_dropped: True once a trim was allowed to drop the record.
+        retried: see `ModelMessage`.
+        may_lack_retries: True if the queue may have reached its limit on distinct failures.
     """
 
     sequence: int
@@ -63,6 +65,8 @@ class ModelEnding(msgspec.Struct):
     attempts: int = 0
     deliveries: int = 0
     may_be_dropped: bool = False
+    retried: tuple[int, ...] = ()
+    may_lack_retries: bool = False
 
     @property
     def key(self) -> bytes | None:

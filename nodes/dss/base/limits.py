@@ -389,6 +389,8 @@ TRACEBACK_CHARS_MAX: Final = 4_096
 """The traceback of a failed attempt keeps about its last 25 frames. Queue nodes hold each distinct
 traceback in memory.
 """
+RETRIES_KEPT: Final = 10
+"""A Django task keeps its first retried attempt and its latest ones, which bounds its memory."""
 DEDUP_ID_CHARS_MAX: Final = 128
 """A `dedup_id` is long enough for a UUID or a hash, plus a prefix."""
 DEDUP_WINDOW_MS_MIN: Final = 1_000

@@ -27,7 +27,7 @@ from dss.client.worker.errors import is_rejection
 from dss.client.worker.tracebacks import format_traceback
 from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
 from dss.django_tasks.discovery import import_task_modules, imported_tasks
-from dss.django_tasks.records import TASK_FAILED, Call, Record, last_error, submission_of
+from dss.django_tasks.records import TASK_FAILED, Call, Record, submission_of
 
 TRACEBACK_CHARS_MAX: Final = 8_192
 _SCHEDULE_KEYS: Final = ("task", "cron", "timezone", "args", "kwargs", "catch_up")
@@ -126,13 +126,13 @@ class _Execution:
             attempt.result_fields = {"call": msgspec.Raw(msgspec.json.encode(call))}
         record = Record.of(call, attempt.queue, message.id)
         record.status = "RUNNING"
-        record.set_attempts(message.tries, f"{socket.gethostname()}:{os.getpid()}", time.time())
-        if message.tries > 1:
-            record.errors = self._previous_error(attempt)
+        earlier = self._look_up(attempt) if message.tries > 1 else {}
+        process = f"{socket.gethostname()}:{os.getpid()}"
+        record.set_attempts(message.tries, process, time.time(), earlier)
         return record
 
-    def _previous_error(self, attempt: Attempt) -> list[tuple[str, str]]:
-        """Return the error of the previous attempt, if the nodes provide it."""
+    def _look_up(self, attempt: Attempt) -> Mapping[str, Any]:
+        """Return what the nodes know about the earlier attempts, if they are available."""
         task = {"id": attempt.message.id, "by": "message"}
         with suppress(DssError):
             found = self._backend.client.run(
@@ -140,8 +140,8 @@ class _Execution:
                     requests_of(aio.queue(attempt.queue)), task, 0, "task.result"
                 )
             )
-            return last_error(found.body)
-        return []
+            return found.body
+        return {}
 
     def _end(self, record: Record, status: str) -> None:
         record.status = status

@@ -77,7 +77,7 @@ class Record(msgspec.Struct):
     message_id: str
     status: str = "READY"
     started_s: float | None = None
-    """When the first attempt has started. A queue knows only the start of the last one."""
+    """When the first attempt has started."""
     last_attempted_s: float | None = None
     errors: list[tuple[str, str]] = []
     """The path of the exception's class, and the traceback, of failed attempts."""
@@ -89,14 +89,32 @@ class Record(msgspec.Struct):
     def of(cls, call: Call, queue: str, message_id: str = "") -> Record:
         return cls(call.submission, call.path, call.args, call.kwargs, queue, message_id)
 
-    def set_attempts(self, count: int, worker: str, started_s: float | None) -> None:
-        """Describe the last attempt. Django counts attempts by worker ids, so others get ""."""
-        self.worker_ids = [*[""] * (count - 1), worker] if count else []
+    def set_attempts(
+        self, count: int, worker: str, started_s: float | None, response: Mapping[str, Any]
+    ) -> None:
+        """Describe the attempts, once `status` is set.
+
+        Args:
+            worker, started_s: those of the last attempt.
+            response: a response to `task.result`, which has the earlier attempts and the errors.
+        """
+        # After a late ack, the attempt whose lease had expired has not failed after all.
+        failed_count = count - 1 if self.status == "SUCCESSFUL" else count
+        retries = [one for one in response.get("retries") or () if one["attempt"] <= failed_count]
+        workers = {retry["attempt"]: retry.get("worker") or "" for retry in retries}
+        if worker:
+            workers[count] = worker
+        # Django counts attempts by worker ids, so an unknown worker gets an empty one.
+        self.worker_ids = [workers.get(number, "") for number in range(1, count + 1)]
         self.last_attempted_s = started_s if count else None
-        self.started_s = started_s if count == 1 else None
+        first_s = _seconds(retries[0].get("started_at_ms")) if retries else None
+        self.started_s = first_s or self.last_attempted_s
+        self.errors = [error for retry in retries for error in _errors_of(retry)]
+        if not response.get("retries") or response["state"] == TaskState.FAILED:
+            self.errors += _errors_of(response)
 
     def apply(self, response: Mapping[str, Any]) -> None:
-        """Take the state, the times and the last error from a response to `task.result`."""
+        """Take the state, the times and the errors from a response to `task.result`."""
         state = response["state"]
         self.message_id = response.get("id") or self.message_id
         self.status = _STATUSES.get(state, "FAILED")
@@ -105,8 +123,8 @@ class Record(msgspec.Struct):
         enqueued_s = min(times_s, default=None)
         self.submission = msgspec.structs.replace(self.submission, enqueued_s=enqueued_s)
         started_s = _seconds(response.get("started_at_ms"))
-        self.set_attempts(response.get("attempts") or 0, response.get("worker") or "", started_s)
-        self.errors = last_error(response)
+        worker = response.get("worker") or ""
+        self.set_attempts(response.get("attempts") or 0, worker, started_s, response)
         if self.status not in ("READY", "RUNNING"):
             self.finished_s = _seconds(response.get("ended_at_ms"))
         if state == TaskState.CANCELLED:
@@ -146,8 +164,8 @@ class Record(msgspec.Struct):
         return result
 
 
-def last_error(response: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return the last failed attempt in a node's response, if there is one."""
+def _errors_of(response: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the `error` of a node's response or of one of its `retries`, if there is one."""
     if not (error := response.get("error")):
         return []
     text = "\n".join(filter(None, [error.get("traceback"), failure_reason(response)]))

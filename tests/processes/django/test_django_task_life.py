@@ -193,7 +193,7 @@ from dss.client import Reject
 backend.options["retries"] = 2
 result = export.enqueue()
 work(ExceptionGroup("a", [KeyError()]), ExceptionGroup("b", [OSError(), Reject("no")]))
-assert seen(result) == ("FAILED", "Reject")
+assert seen(result) == ("FAILED", "KeyError", "Reject")
 assert finished == [(result.id, "FAILED", "RUNNING")]
 assert "OSError" in result.errors[-1].traceback
 """

@@ -80,8 +80,7 @@ def run_task(guarded, tmp_path):
         command = [sys.executable, "-m", "dss.cli.main", "worker", "dss.django_tasks"]
         with subprocess.Popen(command, **options(*worker)) as working:
             try:
-                # A queue keeps only the last error, whereas a worker of 0.4.0 caches them all.
-                errors = ["ValueError"] * (1 if worker[0] == CURRENT else 2)
+                errors = ["ValueError", "ValueError"]
                 expected = ["[7]", "2", *errors] if amount == 7 else ["[8]", "1", "16"]
                 assert output(reader, READ, result_id).split() == expected
             finally:

@@ -121,11 +121,14 @@ assert first.enqueued_at <= first.started_at <= first.finished_at
 assert ended(asyncio.run(greet.aenqueue("ann"))).return_value == "hello ann"
 
 recovered, failed = ended(flaky.enqueue(3)), ended(flaky.enqueue(4))
-assert (recovered.return_value, recovered.attempts, len(recovered.errors)) == (recovered.id, 3, 1)
-assert "ValueError: attempt 2" in recovered.errors[0].traceback
-assert recovered.started_at is None and recovered.last_attempted_at <= recovered.finished_at
+assert (recovered.return_value, recovered.attempts, len(recovered.errors)) == (recovered.id, 3, 2)
+for number, error in enumerate(recovered.errors, 1):
+    assert f"ValueError: attempt {number}" in error.traceback and "in flaky" in error.traceback
+for each in (recovered, failed):
+    assert each.enqueued_at <= each.started_at < each.last_attempted_at <= each.finished_at
+    assert len(each.worker_ids) == 3 and all(each.worker_ids)
 assert (failed.status, [each.exception_class for each in failed.errors]) == (
-    "FAILED", [ValueError]
+    "FAILED", [ValueError] * 3
 )
 assert "ValueError: attempt 3" in failed.errors[-1].traceback
 assert ended(add.enqueue("one", 1)).errors[0].exception_class is TypeError

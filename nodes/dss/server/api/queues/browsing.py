@@ -36,6 +36,7 @@ from dss.server.core.queues.failures import pattern_of
 from dss.server.core.queues.receipts import message_id, parse_id
 from dss.server.core.queues.records import key_hash
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.retries import without_retries
 from dss.server.core.queues.search import EVERYTHING, Filter
 from dss.server.services.queues.admin import peek
 from dss.server.services.queues.admin.dead_letters import Group
@@ -393,7 +394,7 @@ def _render_message(message: PeekedItem, render_body: BodyRenderer) -> dict[str,
         "state": message.state if message.state != "dead" else None,
         "priority": message.priority or None,
         "task": message.task,
-        "report": message.report,
+        "report": without_retries(message.report),
         "throttled_by": message.throttled_by,
         "release_reason": message.released,
     }

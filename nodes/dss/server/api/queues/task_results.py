@@ -27,8 +27,9 @@ from dss.server.api.queues.task_schemas import (
     StreamTaskResult,
     TaskResult,
 )
-from dss.server.api.queues.task_status import TaskError, describe_known
+from dss.server.api.queues.task_status import Retry, TaskError, describe_known, describe_retry
 from dss.server.config.scopes import CACHE_READ, QUEUE_PEEK
+from dss.server.core.queues.retries import retries_of
 from dss.server.core.queues.task_records import TaskRecord
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.tasks.situations import Situation
@@ -72,6 +73,8 @@ async def read_result(
     may_peek = caller.may(QUEUE_PEEK, queue) and caller.may(QUEUE_PEEK, status.location or queue)
     if status.error is not None and (may_peek or is_django or _stores_result(situation)):
         response.error = with_reason(status.error)
+    if is_django:
+        response.retries = _retries(situation) or None
     if situation.state not in UNFINISHED:
         add_result(response, situation.stored.record, now_ms)
     if is_django and response.result_json is None and (message := situation.message) is not None:
@@ -97,6 +100,12 @@ def with_reason(error: TaskError) -> TaskError:
     is_typed = error.type is not None and not error.message.startswith(TIMEOUT_REASON_START)
     parts = (error.type, error.message) if is_typed else (error.message,)
     return msgspec.structs.replace(error, reason=": ".join(filter(None, parts)))
+
+
+def _retries(situation: Situation) -> list[Retry]:
+    source = situation.stored.record or situation.item
+    described = map(describe_retry, retries_of(source.report if source else None))
+    return [msgspec.structs.replace(retry, error=with_reason(retry.error)) for retry in described]
 
 
 def _stores_result(situation: Situation) -> bool:

@@ -7,7 +7,7 @@ import msgspec
 from dss.base.limits import LIST_ITEMS_DEFAULT, WAIT_MS_MAX
 from dss.base.task_formats import TASK_TEXT_CHARS_MAX
 from dss.server.api.queues.browsing import PageSize, PositionsCursor, SearchText
-from dss.server.api.queues.task_status import TaskError, TaskStatus
+from dss.server.api.queues.task_status import Retry, TaskError, TaskStatus
 from dss.server.core.queues.commands import DedupId, Key
 from dss.server.services.queues.tasks.situations import IdKind
 
@@ -80,6 +80,8 @@ class TaskResult(msgspec.Struct, omit_defaults=True, gc=False):
     """The `body` and the `headers` of a Django task that has no result."""
     result: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     """The JSON value that the task's ack or reject has stored."""
+    retries: list[Retry] | None = None
+    """The first and the last nine retried attempts of a Django task."""
 
 
 class StreamTaskResult(TaskResult, omit_defaults=True, gc=False):

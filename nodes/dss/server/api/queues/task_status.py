@@ -15,7 +15,7 @@ from dss.base.task_states import UNFINISHED
 from dss.server.api.queues.waiting import RELEASES, Waiting, prefetched_by, reason_of
 from dss.server.core.queues.endings import CANCELLED, STARTED
 from dss.server.core.queues.records import CAUSES
-from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.reports import FailureReport, RetriedAttempt
 from dss.server.core.queues.task_records import TaskRecord
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.service import QueueService
@@ -44,6 +44,19 @@ class TaskError(msgspec.Struct, frozen=True, omit_defaults=True):
     """The dotted path of the exception's class, if the worker has reported one."""
     reason: str | None = None
     """The whole text that the worker has reported. Only a task's result has this field."""
+
+
+class Retry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A failed attempt after which its task was requeued."""
+
+    attempt: int
+    """The number of the attempt, from 1."""
+    error: TaskError
+    """Why the attempt has failed."""
+    started_at_ms: int | None = None
+    """The Unix time at which the attempt has started, in ms."""
+    worker: str | None = None
+    """The `host:pid` of the process that has reported the failure."""
 
 
 class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -213,13 +226,20 @@ def add_record(response: Any, record: TaskRecord) -> None:
         response.error = _failure(CAUSES[record.cause], record.reason, record.report)
 
 
-def _process(report: FailureReport | None) -> str | None:
+def describe_retry(attempt: RetriedAttempt) -> Retry:
+    error = _failure(CAUSES[attempt.cause], attempt.reason, attempt)
+    return Retry(attempt.number, error, attempt.started_at_ms or None, _process(attempt))
+
+
+def _process(report: FailureReport | RetriedAttempt | None) -> str | None:
     if report is None or not report.host:
         return None
     return f"{report.host}:{report.pid}" if report.pid else report.host
 
 
-def _failure(cause: str | None, reason: str | None, report: FailureReport | None) -> TaskError:
+def _failure(
+    cause: str | None, reason: str | None, report: FailureReport | RetriedAttempt | None
+) -> TaskError:
     text = reason or _REASONS_OF_CAUSES.get(cause or "", cause or "")
     if report is None or cause == "expired":
         return _error(text, "")

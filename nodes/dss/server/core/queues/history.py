@@ -36,7 +36,8 @@ from dss.server.core.queues.endings import Ending
 from dss.server.core.queues.failures import Failures
 from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.records import ENDED, NACKED, NO_FAILURE, Failure
-from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.reports import NO_REPORT
+from dss.server.core.queues.retries import without_retries
 from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.unix_clock import UnixClock
 
@@ -62,7 +63,6 @@ _COPIED: Final = (
     TASK_HIGH,
     TASK_LOW,
 )
-_NO_REPORT: Final = FailureReport()
 
 
 class History(MessageIndex):
@@ -186,9 +186,11 @@ def last_failure(failure: Failure, ending: Ending) -> Failure:
         return replace(failure, cause=NACKED, reason=ending.reason, report=ending.report)
     if failure.reason and not failure.cause:  # That is why the message has waited, not an error.
         failure = replace(failure, reason="")
+    if failure.report is not None and failure.report.retries:
+        failure = replace(failure, report=without_retries(failure.report))
     if ending.report is None:
         return failure
-    report, earlier = ending.report, failure.report or _NO_REPORT
+    report, earlier = ending.report, failure.report or NO_REPORT
     if report.traceback != earlier.traceback or report.exception != earlier.exception:
         report = replace(report, traceback=earlier.traceback, exception=earlier.exception)
     return replace(failure, report=report)

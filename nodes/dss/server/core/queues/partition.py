@@ -162,8 +162,8 @@ class Partition:
 
     def _storable(self, report: FailureReport | None) -> FailureReport | None:
         """Return a report without the fields that the partition's feature level does not have."""
-        if report is not None and report.exception and self.level < TASK_RECORDS_LEVEL:
-            return replace(report, exception="")
+        if report is not None and self.level < TASK_RECORDS_LEVEL:
+            return replace(report, exception="", retries=())
         return report
 
     # --- token buckets -------------------------------------------------------------------

@@ -21,6 +21,7 @@ from dss.server.core.queues.history import last_failure
 from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.page_groups import Page, PageGroup, pack_kept, unpack_kept
 from dss.server.core.queues.records import NO_FAILURE, PROVISIONAL, Failure
+from dss.server.core.queues.retries import with_retries_of
 from dss.server.core.queues.task_records import RecordHead, TaskRecord, decode_head, encode
 from dss.server.core.queues.unix_clock import UnixClock
 
@@ -309,8 +310,9 @@ class RecordStore:
                 batch, batch_ttl_ms, kept_bytes = [], ttl_ms, 0
                 expires_at_ms = now_ms + retention_ms(ttl_ms)
             failure = usual
-            if failure_id and death is None:
-                failure = last_failure(index.failures[failure_id], ending)
+            if failure_id:
+                earlier = index.failures[failure_id]
+                failure = with_retries_of(earlier, death or last_failure(earlier, ending))
             self.newest += 1
             kept_bytes += payload_bytes
             batch += ((

@@ -1,12 +1,26 @@
 """What a consumer can report about a failed attempt, besides its reason."""
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
-from dss.base.limits import NAME_BYTES_MAX, TRACEBACK_CHARS_MAX
+from dss.base.limits import NAME_BYTES_MAX, REASON_CHARS_MAX, RETRIES_KEPT, TRACEBACK_CHARS_MAX
 
 _Text = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
+_Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+
+
+class RetriedAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A failed attempt after which its task was requeued."""
+
+    number: _Number
+    started_at_ms: _Number
+    host: _Text
+    pid: _Number
+    cause: Annotated[int, msgspec.Meta(ge=0, le=4)]
+    reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
+    exception: _Text
+    traceback: Annotated[str, msgspec.Meta(max_length=TRACEBACK_CHARS_MAX)]
 
 
 class FailureReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -26,3 +40,8 @@ class FailureReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """True if the consumer rejects the message because it has used all of its attempts."""
     exception: _Text = ""
     """The dotted path of the error's class. It is ignored below feature level 8."""
+    retries: Annotated[tuple[RetriedAttempt, ...], msgspec.Meta(max_length=RETRIES_KEPT)] = ()
+    """For the nodes' own use. It is ignored in a request, and absent from a response."""
+
+
+NO_REPORT: Final = FailureReport()

@@ -94,6 +94,7 @@ from dss.server.core.queues.records import (
     Record,
 )
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.retries import retries_of, with_attempt
 
 LOST_LEASES_MAX: Final = 20
 """How many provisional leases of a message may expire without using an attempt. Further ones count,
@@ -586,6 +587,8 @@ class Settlements(DeadLetters):
             self._dead_letter(queue, record, cause, reason, report)
             return
         if record.state == LEASED and self.level >= RETRY_REASONS_LEVEL:
+            if _keeps_retries(queue, record):
+                report = with_attempt(record, cause, reason, report)
             self._set_failure(queue, record, cause, reason, report)
         self._redeliver(queue, record, delay_ms)
 
@@ -630,6 +633,15 @@ class Settlements(DeadLetters):
                 self._unblock(queue, queue.messages[following])
         else:
             queue.messages.update(record)
+
+
+def _keeps_retries(queue: Queue, record: Record) -> bool:
+    """Return True if a row keeps each retried attempt, and not only its last failure."""
+    if record.kind is None or record.kind.framework != "django":
+        return False
+    # No two such rows share a failure, so a failing backlog must leave capacity for those that do.
+    has_capacity = len(queue.messages.failures) < RETRY_FAILURES_MAX // 2
+    return has_capacity or bool(retries_of(record.failure.report))
 
 
 def _discount_attempts(span: Span) -> None:

@@ -87,7 +87,7 @@ DEDUP_BUCKET_BYTES: Final = 160
 FAILURE_BYTES: Final = 448
 """The memory of a distinct `Failure` in a group of its own, apart from its reason and headers."""
 REPORT_BYTES: Final = 384
-"""The memory of a distinct `FailureReport`, apart from its text."""
+"""The memory of a distinct `FailureReport` or of one of its retries, apart from its text."""
 IN_FLIGHT_BYTES: Final = 400
 """The memory of a message on its way to the Raft log, apart from its payload."""
 
@@ -157,7 +157,11 @@ def failure_memory(failure: Failure) -> int:
 
 
 def report_memory(report: FailureReport) -> int:
-    return REPORT_BYTES + sum(map(text_memory, (report.traceback, report.worker, report.host)))
+    memory = REPORT_BYTES + sum(map(text_memory, (report.traceback, report.worker, report.host)))
+    for attempt in report.retries:
+        texts = (attempt.host, attempt.reason, attempt.exception, attempt.traceback)
+        memory += REPORT_BYTES + sum(map(text_memory, texts))
+    return memory
 
 
 def messages_memory(messages: Iterable[Message | MessageWithOptions | RestoredMessage]) -> int:

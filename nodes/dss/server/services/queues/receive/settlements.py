@@ -34,6 +34,7 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.endings import ACK_OUTCOMES, ACKNOWLEDGED, Ending
 from dss.server.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.retries import without_retries
 from dss.server.services.queues.receive.consumers import Client
 from dss.server.services.queues.registry import Registry
 from dss.server.services.queues.replicas.partitions import Partitions, gather_results
@@ -256,6 +257,7 @@ class Settlements:
         self, reason: str, report: FailureReport | None
     ) -> tuple[str, FailureReport | None]:
         """Return the reason and the report to store. A node that is out of memory keeps neither."""
+        report = without_retries(report)
         text = reason or ("no reason" if report else "")
         if self._limit_reason(text) == text:
             return reason, report
