@@ -216,13 +216,22 @@ class _Backlog:
 
 
 async def worker(urls: Urls) -> AsyncIterator[Workload]:
+    async def echo(value: str) -> str:
+        return value
+
+    async def send_and_wait() -> None:
+        _expect(await with_result.result(await with_result.send(VALUE), wait=10), VALUE)
+
     backlog = _Backlog(lambda: task.send_blocking(VALUE))
     async with connect(urls["queue"]) as client:
         await client.queue("tasks").create()
         worker = Worker(client, queue="tasks")
         task = worker.task("task")(backlog.task)
+        with_result = worker.task("echo", result_ttl=TTL_S)(echo)
         running = asyncio.create_task(worker.run())
         yield backlog.workload("worker-task")
+        yield Workload("worker-result", send_and_wait, steps=100)
+        yield _concurrent("worker-result", send_and_wait, steps=8)
         worker.stop()
         await running
 
