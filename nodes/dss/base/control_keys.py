@@ -13,11 +13,11 @@ Celery namespace, optionally followed by a `global_keyprefix`:
 import re
 from typing import Final
 
-from dss.base.task_formats import RESULTS_PREFIX
+from dss.base.task_formats import DJANGO_PREFIX, RESULTS_PREFIX
 
 SCHEDULES_PREFIX: Final = "dss/schedules/"
 
-_OTHER_PREFIXES: Final = ("django:", RESULTS_PREFIX, "dss/django-tasks/")
+_OTHER_PREFIXES: Final = ("django:", RESULTS_PREFIX, DJANGO_PREFIX)
 _CELERY: Final = re.compile(
     # Outside the default namespace, a `global_keyprefix` must end with punctuation. Otherwise a key
     # such as `hosts/heartbeat/eu/1` would match.

@@ -5,14 +5,12 @@ the queue's name, and is used by a process whose token does not allow the shared
 """
 
 from collections.abc import Iterable
-from typing import Final
 
 from dss.base.errors import Forbidden
 from dss.base.names import fitting_key
+from dss.base.task_formats import DJANGO_PREFIX
 from dss.client.client import Client
 from dss.django_tasks.records import Record
-
-PREFIX: Final = "dss/django-tasks/"
 
 
 async def cached_record(client: Client, result_id: str, queues: Iterable[str]) -> Record | None:
@@ -26,7 +24,7 @@ async def cached_record(client: Client, result_id: str, queues: Iterable[str]) -
         entry = await client.cache.entry(key, type=Record)
         return None if entry is None else entry.value
 
-    shared = PREFIX + result_id
+    shared = DJANGO_PREFIX + result_id
     keys = [*[_queue_key(queue, result_id) for queue in queues], shared]
     denials = []
     for key in keys:
@@ -46,4 +44,4 @@ async def cached_record(client: Client, result_id: str, queues: Iterable[str]) -
 
 
 def _queue_key(queue: str, result_id: str) -> str:
-    return fitting_key(f"{PREFIX}{queue}/{result_id}")
+    return fitting_key(f"{DJANGO_PREFIX}{queue}/{result_id}")

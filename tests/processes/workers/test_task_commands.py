@@ -37,7 +37,7 @@ def test_cancel__fails_the_result_for_which_a_caller_waits(cluster, dss):
             with pytest.raises(TaskFailed, match="it was cancelled"):
                 await caller
             code, _, err = await dss(cluster.endpoints(), "cancel", queue.name, running)
-            assert (code, "a worker has received it" in err) == (1, True)
+            assert (code, f"nothing was changed: task {running} is running" in err) == (1, True)
             with pytest.raises(TimeoutError):
                 await task.result(running, wait=0)
             await queue.delete()

@@ -13,10 +13,9 @@ from django.contrib.sessions.backends import cache, cached_db
 
 import dss.celery  # noqa: F401 - registers the backend
 from dss.base.errors import Unavailable
-from dss.base.task_formats import worker_result_key
+from dss.base.task_formats import DJANGO_PREFIX, worker_result_key
 from dss.cli.backup.cache_export import CacheFetcher, kind_of
 from dss.cli.common.http import CliError, Problem, Response
-from dss.django_tasks import records
 from dss.dramatiq import DssResultBackend
 from dss.server.storage.cache_files import SavedValue
 
@@ -70,7 +69,7 @@ def test_request_fails__only_an_outage_is_retried_and_only_for_the_wait(error, a
 
 def test_kinds__match_the_keys_that_the_integrations_build():
     task_id, chunk = str(uuid4()), f"/{uuid4().hex}/0"
-    results = [worker_result_key("team/" + "q" * 600, "0-1"), records.PREFIX + task_id]
+    results = [worker_result_key("team/" + "q" * 600, "0-1"), DJANGO_PREFIX + task_id]
     for namespace, prefix in product(("celery", "shop"), ("", "eu", "{eu}:", "a/b")):
         app = Celery(backend=f"dss://127.0.0.1:1/{namespace}", set_as_current=False)
         app.conf.result_backend_transport_options = {"global_keyprefix": prefix}

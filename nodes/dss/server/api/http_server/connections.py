@@ -65,7 +65,8 @@ _STALL_S: Final = 1.0
 _SMALL_BYTES_MAX: Final = 16 * KIB
 """Reads and responses up to this size fit into the buffers that every TLS connection has."""
 _LASTING: Final = re.compile(
-    r"(:(stream|events|claim|wait)|[/:]acquire|/upgrade|/receive|/tasks/cancel)($|\?)"
+    r"(:(stream|events|claim|wait)|[/:]acquire|/upgrade|/receive|/tasks/cancel(-many)?)($|\?)"
+    r"|/tasks/(status|result)\?(.*&)?wait_ms=[1-9]"
 )
 """Matches the URLs of the requests that can keep their connection for long."""
 _TOO_LONG: Final = "a line or a header of the request's head is longer than 8,190 bytes"

@@ -99,7 +99,7 @@ def check_records(records: RecordStore, payloads: PayloadBuffer) -> set[int]:
         kept.update(filter(payloads.spilled.__lt__, series.kept_payloads()))
     assert records.totals == totals, (records.totals, totals)
     assert kept == {key: count for key, count in records.kept.items() if key > payloads.spilled}
-    assert None not in payloads.get([*pages, *kept]), "a record has lost its payload"
+    assert None not in payloads.get([*sorted(pages), *kept]), "a record has lost its payload"
     return pages | kept.keys()
 
 

@@ -25,6 +25,8 @@ BUCKETS: Final = 4_096
 """The number is fixed, because rehashing millions of keys would block the event loop."""
 TAG_BITS: Final = 11
 """An entry has eight bytes: a sequence number, which is below 2**53, and these bits of the hash."""
+_HASH_PRIME: Final = 8_388_593
+"""The largest prime below `BUCKETS << TAG_BITS`. A remainder depends on every bit of a key."""
 _ENTRY_BYTES: Final = 8
 _OWN_IDS: Final = re.compile("(?:[0-9a-f]{32} )*+")
 _NO_KEY: Final = bytes(KEY_HALVES.size)
@@ -176,7 +178,7 @@ class TaskRows:
             newest_blocks: the blocks that have rows above `hashed_through`.
         """
         halves = KEY_HALVES.unpack(key)
-        tag, number = divmod(hash(halves), BUCKETS)
+        tag, number = divmod(sum(halves) % _HASH_PRIME, BUCKETS)
         mask = (1 << TAG_BITS) - 1
         tag &= mask
         entries = array("Q", self._buckets.get(number, b""))
@@ -210,7 +212,7 @@ def _entries(columns: Sequence[Column], start: int, end: int) -> Iterator[tuple[
         columns[TASK_HIGH][start:end] or zeros, columns[TASK_LOW][start:end] or zeros, strict=True
     )
     kinds = columns[KIND][start:end]
-    digests = list(map(hash, compress(keys, kinds)))
+    digests = [(high + low) % _HASH_PRIME for high, low in compress(keys, kinds)]
     rows = zip(compress(columns[SEQUENCE][start:end], kinds), digests, strict=True)
     mask = (1 << TAG_BITS) - 1
     entries = [sequence << TAG_BITS | digest // BUCKETS & mask for sequence, digest in rows]

@@ -35,7 +35,8 @@ def positions_of(
     if not block.has(KIND) or (unindexed and (name is not None or index.tasks.count == len(index))):
         return (), 1
     column, kinds = block.transient_column(KIND), index.tasks.kinds
-    numbers = {0} if unindexed else {one for one in set(column) if one and kinds[one].name == name}
+    present = dict.fromkeys(column)
+    numbers = {0} if unindexed else {one for one in present if one and kinds[one].name == name}
     return [at for at, number in enumerate(column) if number in numbers], UNPACK_EFFORT
 
 

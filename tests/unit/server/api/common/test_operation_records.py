@@ -83,7 +83,9 @@ def test_lasting_requests__are_those_of_the_routes_that_wait_or_stay_open() -> N
     for route in (route for routes in ROUTES.values() for route in routes):
         # An interrupt waits only briefly, for the worker's confirmation.
         is_lasting = (route.waits or route.stays_open) and route.name != "interrupt"
-        assert bool(_LASTING.search(route.path)) == is_lasting, f"{route.path} in _LASTING"
+        url = f"{route.path}?id=a&wait_ms=5"
+        assert bool(_LASTING.search(url)) == is_lasting, f"{url} in _LASTING"
+    assert not _LASTING.search("/v1/queues/jobs/tasks/status?id=a&wait_ms=0")
 
 
 def test_record_without_a_permission__cannot_be_declared() -> None:
