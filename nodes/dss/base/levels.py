@@ -90,6 +90,6 @@ TASK_RECORDS_LEVEL: Final = 8
 
 LEVELS: Final[dict[int, str]] = {
     8: "locks: an acquire without an `owner` is not re-entrant; queues: a backup keeps the work "
-    "that moves between partitions while it runs",
+    "that moves between partitions while it runs; tasks: ids, results and at-most-once leases",
 }
 """The features that each level adds. Every level above SERVED_LEVEL_MIN must have an entry."""
