@@ -326,7 +326,12 @@ class PartitionModel:
         else:
             self.counts["drained_leases"] += message.draining
             message.interruptions += not message.draining
-            self._requeue(queue, sequence, "expired")
+            if message.cancelled and message.at_most_once:  # The task may still be running.
+                self.counts["lost_after_cancel"] += 1
+                message.failed += 1
+                self._dead_letter(queue, sequence, "expired", "")
+            else:
+                self._requeue(queue, sequence, "expired")
 
     def _end_delay(self, queue: QueueModel, sequence: int) -> None:
         self.counts["wall_clock_delays"] += 1
@@ -366,7 +371,7 @@ class PartitionModel:
             return
         self.counts[f"recorded_{endings.STATE_OF_OUTCOME[ending.outcome]}"] += 1
         self.counts["results_refused"] += bool(result and tasks.refuses_results)
-        expected = tasks.ending(sequence, task, ending, result, self.unix_ms)
+        expected = tasks.ending(sequence, task, ending, result, self.unix_ms, queue.tasks.outlasted)
         expected.attempts, expected.deliveries = message.failed, message.deliveries
         expected.retried = message.retried
         expected.may_lack_retries = self._sweep_items_max < SWEEP_ITEMS_MAX
@@ -727,6 +732,9 @@ class PartitionModel:
             alias = msgspec.structs.replace(ended[-1])
             alias.kept_until_ms = min(alias.kept_until_ms, kept_until_ms)
             alias.is_optional |= not task.kind.result_ttl_ms
+            if self.tasks.refuses_results:
+                alias.is_optional = True
+                alias.kept_until_ms = min(alias.kept_until_ms, self.tasks.keep_for(0, self.unix_ms))
             queue.tasks.add(alias, (task.key,))
 
     def _send(self, queue: QueueModel, command: Send) -> Sent:
@@ -905,7 +913,7 @@ class PartitionModel:
         )
         if holder is not queue:
             message.failed = int((message.dead_headers or {})["dss-dead-tries"])
-            self._leave(queue, sequence, ending.outcome)
+            self._leave(holder, sequence, ending.outcome)
         if self._is_attempt(command) and not message.is_counted:
             message.failed += 1
             message.started_at_ms = self.unix_ms
@@ -915,7 +923,7 @@ class PartitionModel:
             message.errors = ("",)  # The worker was not lost after all.
         self.acked[sequence] = message.body
         self._record(queue, sequence, message, ending, result)
-        self._end(holder, sequence, message, ending, self.unix_ms)
+        self._end(queue, sequence, message, ending, self.unix_ms)
         return True
 
     def _is_attempt(self, command: Settling) -> bool:

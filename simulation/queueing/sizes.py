@@ -75,6 +75,7 @@ class QueuePlan:
         values = {
             "task_records.RETENTION_MS_MIN": self.retention_ms,
             "task_tables.TOMBSTONE_MS": self.tombstone_ms,
+            "task_tables.LINGER_MS": self.tombstone_ms // 2,
             "record_store.PAGE_RECORDS": self.page_records,
             "record_store.PAGE_BYTES": self.record_page_bytes,
             "record_store.PAGE_AGE_MS": self.page_age_ms,

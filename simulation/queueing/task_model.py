@@ -90,6 +90,8 @@ class QueueTasks:
         self.endings: defaultdict[Wanted, list[ModelEnding]] = defaultdict(list)
         self.survivors: defaultdict[Wanted, list[int]] = defaultdict(list)
         self.tombstones: dict[bytes, int] = {}
+        self.outlasted: dict[TaskKind, int] = {}
+        """The Unix time until which each kind has a result with a longer TTL than its own."""
         self._kept: list[ModelEnding] = []
 
     def add(self, ending: ModelEnding, ids: Iterable[Wanted]) -> None:
@@ -112,6 +114,7 @@ class QueueTasks:
         for ending in self._kept:
             is_expired = ending.kept_until_ms <= now_ms
             ending.may_be_dropped |= is_expired or (drops_optional and ending.is_optional)
+        self.outlasted = {kind: at_ms for kind, at_ms in self.outlasted.items() if at_ms > now_ms}
         self._kept = [ending for ending in self._kept if not ending.may_be_dropped]
 
 
@@ -151,9 +154,12 @@ class PartitionTasks:
         ending: Ending,
         result: TaskResult | None,
         now_ms: int,
+        outlasted: dict[TaskKind, int],
     ) -> ModelEnding:
         """Return what the record of a message that ends now must say."""
         framework, ttl_ms, name = task.kind if task else ("", 0, result.name if result else "")
+        if task is not None and (ttl_ms or not self.refuses_results):
+            ttl_ms = max(ttl_ms, outlasted.get(task.kind, 0) - now_ms)
         value = None if result is None or self.refuses_results else result.value
         if framework == "django":  # `get_result` shows the arguments.
             is_refused = bool(ttl_ms and self.refuses_results)
@@ -164,6 +170,9 @@ class PartitionTasks:
             self.stored[sequence] = NEVER_MS  # It goes with its page, which has not closed yet.
         if result is not None and value is not None:
             ttl_ms = max(ttl_ms, result.ttl_ms)
+            if task is not None and result.ttl_ms > task.kind.result_ttl_ms:
+                until_ms = now_ms + max(self.retention_ms, result.ttl_ms)
+                outlasted[task.kind] = max(outlasted.get(task.kind, 0), until_ms)
         return ModelEnding(
             sequence,
             task,

@@ -54,6 +54,8 @@ KINDS: Final = (
     TaskKind("celery", 0, "charge"),
     TaskKind("dramatiq", 0, "sync"),
 )
+WORKER_TTLS_MS: Final = {"ping": 5_000}
+"""The tasks whose worker keeps the results for longer than their sender says."""
 REPEATED_IDS: Final = tuple(f"repeated-{number}" for number in range(12))
 LEASE_MS: Final = 200
 
@@ -128,6 +130,7 @@ def _results(
         ttl_ms = UNINDEXED_TTL_MS * (sequence not in load.model.keys)
         if sequence in rows and (task := rows[sequence].task):
             ttl_ms = task.kind.result_ttl_ms
+            ttl_ms = WORKER_TTLS_MS.get(task.kind.name, ttl_ms)
         has_result = ttl_ms and load.rng.random() < 0.7
         results.append(TaskResult(load.next_body(), ttl_ms, "unindexed") if has_result else None)
     return tuple(results)

@@ -153,19 +153,21 @@ def celery_notifications(
     now_s: float,
     *,
     is_ordered: bool,
+    may_write: bool = True,
 ) -> Notifications:
     """Return the notifications for a cancelled Celery task, given its message.
 
     Args:
         is_ordered: the queue's setting. An ordered queue refuses a notice with a priority.
+        may_write: if False, a worker stores all results.
     """
     writes, notices = [], []
-    if REPLY_TO_HEADER not in headers:
-        key = celery_result_key(queue, headers, task_id)
+    key = celery_result_key(queue, headers, task_id) if may_write else None
+    if key is not None:
         value = _celery_result(task_id, now_s)
         content_type = "application/octet-stream"
         writes.append(ResultWrite(key, value, content_type, CANCELLED_TTL_MS, _CELERY_SUCCESS))
-    if REPLY_TO_HEADER in headers or WORKFLOW_HEADER in headers:
+    if key is None or WORKFLOW_HEADER in headers:
         is_needed = WORKFLOW_HEADER in headers and len(body) <= NOTICE_MESSAGE_BYTES_MAX
         message = {
             "body": {"cancelled": name, "message": b64encode(body).decode() if is_needed else ""},
@@ -177,11 +179,17 @@ def celery_notifications(
     return Notifications(writes, notices, ends_workflow=WORKFLOW_HEADER in headers)
 
 
-def celery_result_key(queue: str, headers: Mapping[str, str], task_id: str) -> str:
-    """Return the cache key of a Celery result, given the headers of the task's message."""
-    default, prefix = default_prefix(queue), headers.get(PREFIX_HEADER, "")
-    # A producer must not be able to direct an administrator's write to another namespace.
-    return fitting_key(f"{prefix if prefix.startswith(default) else default}task/{task_id}")
+def celery_result_key(queue: str, headers: Mapping[str, str], task_id: str) -> str | None:
+    """Return the cache key of a Celery result, or None if only a worker may change the result."""
+    default = default_prefix(queue)
+    prefix = headers.get(PREFIX_HEADER, default)
+    # The sender chooses the prefix. It must not direct an administrator's write to a namespace that
+    # does not contain the queue, as from `app/jobs` to `app/billing/`.
+    namespace = f"{prefix.rpartition('/')[0]}/"
+    is_own = namespace == default or (prefix.startswith(default) and queue.startswith(namespace))
+    if REPLY_TO_HEADER in headers or not is_own:
+        return None
+    return fitting_key(f"{prefix}task/{task_id}")
 
 
 def _celery_result(task_id: str, now_s: float) -> str:

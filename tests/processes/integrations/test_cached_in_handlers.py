@@ -9,7 +9,7 @@ import pytest
 from fastapi import BackgroundTasks, FastAPI
 from fastapi.testclient import TestClient
 
-from dss.client import Invalid, Worker, cached, connect
+from dss.client import Closed, Invalid, Worker, cached, connect
 
 
 @pytest.fixture
@@ -91,6 +91,19 @@ def test_several_loops_have_clients__a_thread_uses_the_loop_of_the_functions_cac
 
     with TestClient(app):
         asyncio.run(scenario())
+
+
+def test_forget_on_an_event_loop_without_the_client__raises_even_if_it_is_not_awaited(cluster):
+    async def call_def_handler(price):
+        with pytest.raises(Closed, match="event loop"):
+            price.forget(7)
+
+    async def scenario():
+        async with connect(cluster.endpoints()) as client:
+            price = client.cache.cached("{item}")(price_of)
+            await asyncio.to_thread(asyncio.run, call_def_handler(price))
+
+    asyncio.run(scenario())
 
 
 def test_caller_runs_the_clients_loop_itself__forget_returns_a_coroutine(cluster):

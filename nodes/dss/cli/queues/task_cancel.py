@@ -137,6 +137,9 @@ def _cancel_many(args: argparse.Namespace, conditions: dict[str, str]) -> int:
     counts = client.request("POST", args.queue, "/tasks/cancel-many", body, SWEEP_WAIT_MS).json()
     Output(args.json).show(counts, f"{_tasks(counts['cancelled'])} cancelled")
     _warn_about(counts)
+    if count := counts.get("escaped"):
+        message = f"not cancelled: {_tasks(count)} retried in another queue. Cancel there too"
+        raise CliError(message, EXIT_FAILED, "retry_escaped")
     if counts["cancelling"]:
         running = command(args, "queue", "running", args.queue)
         raise CliError(

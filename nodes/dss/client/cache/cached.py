@@ -35,6 +35,7 @@ from dss.client.cache.call_identity import (
     omitted_from_field,
 )
 from dss.client.cache.single_flight import LoadOptions, Variant
+from dss.client.errors import Closed
 from dss.client.signatures import is_decorated, resolved, signature_of
 from dss.client.typed_values.conversion import check_type
 
@@ -378,6 +379,16 @@ class Cached[**P, R]:
         loops = self._client_loops()
         return bool(loops) and not any(loop.is_running() for loop in loops)
 
+    def _check_running_loop(self) -> None:
+        """Raise if only other event loops have a client. `def` code here could drop a coroutine."""
+        running = asyncio._get_running_loop()  # noqa: SLF001
+        if running is not None and (loops := self._client_loops()) and running not in loops:
+            error = Invalid if self._find_cache() is None else Closed
+            raise error(
+                f"the client of {self._name} belongs to another event loop: connect in this one, "
+                "or use dss.client.sync, which works everywhere"
+            )
+
     def _on_conflict(self) -> None:
         if self._tag_only.parts:
             difference, remedy = self._tag_only.text, self._tag_only.text
@@ -443,6 +454,7 @@ class _Forget:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         function = self._function
         if function._can_await():  # noqa: SLF001
+            function._check_running_loop()  # noqa: SLF001
             return Cached.forget(function, *args, **kwargs)
         loops = [loop for loop in function._client_loops() if loop.is_running()]  # noqa: SLF001
         if len(loops) > 1:

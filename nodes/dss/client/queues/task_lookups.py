@@ -143,10 +143,13 @@ async def cancel_many(
             "queue %r: %d tasks were cancelled, but their results were not stored: %s",
             queue.name, count, response.get("not_notified_reason"),
         )  # fmt: skip
+    if escaped := response.get("escaped", 0):
+        text = "queue %r: %d tasks were not cancelled, because their retries are in another queue"
+        _log.warning(text, queue.name, escaped)
     return Cancellations(
         cancelled=response.get("cancelled", 0),
         cancelling=response.get("cancelling", 0),
-        finished=response.get("finished", 0),
+        finished=response.get("finished", 0) + escaped,
     )
 
 

@@ -75,9 +75,10 @@ class Lookup:
 
     Args:
         queues: the queues that may have the task, besides that of its outbox's row.
+        owner: if the task is unknown in `queues`, look in the other queues of this worker.
     """
 
-    __slots__ = ("_client", "_id", "_known", "_outboxes", "_queues", "tasks")
+    __slots__ = ("_client", "_id", "_known", "_outboxes", "_owner", "_queues", "tasks")
 
     def __init__(
         self,
@@ -86,7 +87,9 @@ class Lookup:
         tasks: Sequence[OwnedTask],
         queues: Sequence[str],
         outboxes: Sequence[OutboxBase],
+        owner: TaskOwner | None = None,
     ) -> None:
+        self._owner = owner
         self._client = client
         self._id = task_lookups.checked_id(task_id)
         self.tasks = tasks
@@ -128,6 +131,8 @@ class Lookup:
                 return await self._status_of(seen)
         queue = QueueRequests(self._client._queues, seen.queue)
         response = await task_lookups.cancel(queue, self._named(seen.id or self._id), wait)
+        if response["state"] == TaskState.UNKNOWN and await self._try_other_queues():
+            return await self.cancel(wait)
         return await self._status_of(seen._replace(response=response))
 
     async def result(self, wait_s: float) -> StoredValue:
@@ -139,6 +144,8 @@ class Lookup:
             requests = QueueRequests(self._client._queues, self._queues[0])
             named = self._named(known_id)
             queue, response = await wait_for_end(requests, named, wait_s, "task.result")
+            if response["state"] == TaskState.UNKNOWN and await self._try_other_queues():
+                return await self.result(wait_s)
         try:
             if (stored := stored_value(response)) is None and known_id is not None:
                 response = await self._completed(queue, known_id, response, "task.result")
@@ -192,6 +199,8 @@ class Lookup:
                             return seen
                         # Only its row leads to a task of 0.4.0 that has ended meanwhile.
                         seen = await self._in_outboxes("task.result") or seen
+                if _is_absent(seen) and await self._try_other_queues():
+                    continue
             except (Indeterminate, *RETRYABLE):
                 if clock_s() >= deadline_s:
                     if pending := await self._pending_row():
@@ -207,8 +216,7 @@ class Lookup:
 
     def _may_arrive(self, seen: _Sighting, within_s: float) -> bool:
         """Return True if an unknown id may belong to a transaction that has not committed yet."""
-        is_absent = seen.response["state"] == TaskState.UNKNOWN and seen.row is None
-        return is_absent and is_outbox_id(self._id) and id_age_s(self._id) < within_s
+        return _is_absent(seen) and is_outbox_id(self._id) and id_age_s(self._id) < within_s
 
     # --- finding the task ---------------------------------------------------------------------
 
@@ -229,9 +237,25 @@ class Lookup:
                 seen = await self._in_queues()
             if seen.response["state"] == TaskState.UNKNOWN:
                 seen = await self._in_outboxes("task.status") or seen
+        if _is_absent(seen) and await self._try_other_queues():
+            return await self._find()
         if seen.response["state"] != TaskState.UNKNOWN:
             self._known = seen
         return seen
+
+    async def _try_other_queues(self) -> bool:
+        """Switch to the queue to which a `with_options` has sent the task. Return True if found."""
+        if self._owner is None or not is_own_id(self._id):
+            return False
+        for queue in _queues_of(self._owner):
+            if queue in self._queues:
+                continue
+            with suppress(Forbidden):  # A sender's token need not allow all of the worker's queues.
+                if (await self._in_queue(queue, self._id)).response["state"] != TaskState.UNKNOWN:
+                    self._queues = (queue,)
+                    self._owner = None
+                    return True
+        return False
 
     async def _in_queues(self) -> _Sighting:
         if len(self._queues) == 1:
@@ -349,17 +373,26 @@ class Lookup:
 def worker_lookup(worker: TaskOwner, task_id: str, client: Client) -> Lookup:
     """Return the lookup of an id that may belong to any of a worker's tasks."""
     tasks = list(worker._tasks.values())
+    return Lookup(client, task_id, tasks, _queues_of(worker), worker._outboxes)
+
+
+def _queues_of(worker: TaskOwner) -> list[str]:
+    tasks = list(worker._tasks.values())
     queues = [worker.queue, *[task.queue for task in tasks], *(worker._options.queues or ())]
     if tasks and worker.queue not in queues[1:]:
         del queues[0]  # The bearer token need not allow a queue that the worker never uses.
-    return Lookup(client, task_id, tasks, list(dict.fromkeys(queues)), worker._outboxes)
+    return list(dict.fromkeys(queues))
+
+
+def _is_absent(seen: _Sighting) -> bool:
+    return seen.response["state"] == TaskState.UNKNOWN and seen.row is None
 
 
 def failure_reason(response: Mapping[str, Any]) -> str:
     """Return the text of the last error in a node's response."""
     error = response.get("error") or {}
     parts = filter(None, [error.get("type"), error.get("message")])
-    return error.get("reason") or ": ".join(parts) or "its dead letter has no reason"
+    return error.get("reason") or ": ".join(parts) or "its reason is unknown, or needs queue.peek"
 
 
 def gone_reason(response: Mapping[str, Any]) -> str:

@@ -129,7 +129,8 @@ class SendableTask[**P, R](TaskBase[P, R]):
         return task
 
     def _lookup(self, task_id: str, client: Client) -> Lookup:
-        return Lookup(client, task_id, (self,), (self.queue,), self._default._outboxes)
+        worker = self._default
+        return Lookup(client, task_id, (self,), (self.queue,), worker._outboxes, worker)
 
     async def _cancel_all(
         self, match: CancelKeywords, wait: Duration, client: Client

@@ -7,6 +7,7 @@ from functools import partial, update_wrapper
 from typing import Any, NamedTuple, Self
 
 from dss.base.errors import Invalid
+from dss.client.client import Client
 from dss.client.user_code import run_on_loop
 from dss.client.worker.attempts import current_attempt
 
@@ -19,31 +20,43 @@ class WorkerLoop(NamedTuple):
 
 
 class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
-    """Wraps an async method, which returns its coroutine only to a caller on an event loop.
+    """Wraps an async method, which returns its coroutine only on its client's event loop.
 
-    In any other thread, a call blocks while the client's event loop runs the method, or raises if
-    there is no such loop. A coroutine could be dropped there, and its task would never be sent.
+    A coroutine could be dropped anywhere else, and its task would never be sent. In a thread
+    without an event loop, a call blocks while the client's loop runs the method, or raises if there
+    is no such loop. On another event loop, it raises at once, as awaiting it would.
 
     This is a `partial` so that frameworks which check `inspect.iscoroutinefunction`, such as
     Starlette's background tasks, still await it.
     """
 
     _worker_loop: Callable[[], WorkerLoop | None]
+    _client: Callable[[], object]
 
     @classmethod
     def of(
         cls,
         method: Callable[..., Coroutine[Any, Any, Any]],
         worker_loop: Callable[[], WorkerLoop | None],
+        client: Callable[[], object],
     ) -> Self:
-        """Wrap `method`. `worker_loop` returns the event loop of the worker's client, or None."""
+        """Wrap `method`.
+
+        Args:
+            worker_loop: returns the event loop of the worker's client, or None.
+            client: returns the client that `method` uses on the running event loop.
+        """
         wrapper = cls(method)
         update_wrapper(wrapper, method)
         wrapper._worker_loop = worker_loop
+        wrapper._client = client
         return wrapper
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if asyncio._get_running_loop() is not None:
+        if (running := asyncio._get_running_loop()) is not None:
+            client = self._client()
+            if type(client) is Client and client._locks.affinity.loop is not running:
+                client._locks.affinity.check()
             return self.func(*args, **kwargs)
         loop = self._loop_for_thread()
         return run_on_loop(self.func(*args, **kwargs), loop)

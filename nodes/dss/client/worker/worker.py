@@ -75,7 +75,9 @@ class Task[**P, R](SendableTask[P, R]):
             # Starlette's `BackgroundTasks` awaits an object only if its `__call__` is `async def`.
             vars(self)["__call__"] = function
         for method in (self.send, self.result, self.status, self.cancel, self.cancel_all):
-            vars(self)[method.__name__] = BlockingInThreads.of(method, worker._sending_loop)
+            vars(self)[method.__name__] = BlockingInThreads.of(
+                method, worker._sending_loop, worker.connected
+            )
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call of the task, and return its id.
@@ -236,9 +238,13 @@ class Worker(LifespanWorker):
     _loop: WorkerLoop | None = None
 
     def _init_subclass_state(self) -> None:
-        vars(self)["send_many"] = BlockingSendMany.of(self.send_many, self._sending_loop)
+        vars(self)["send_many"] = BlockingSendMany.of(
+            self.send_many, self._sending_loop, self.connected
+        )
         for method in (self.status, self.cancel):
-            vars(self)[method.__name__] = BlockingInThreads.of(method, self._sending_loop)
+            vars(self)[method.__name__] = BlockingInThreads.of(
+                method, self._sending_loop, self.connected
+            )
         self._lifespan_clients = LifespanClients()
 
     @overload
@@ -451,7 +457,7 @@ def _blocking[T](
             f"{method} blocks while the client's event loop sends the task: call it in a "
             "`def` task or through sync_to_async, or use dss.client.sync"
         )
-    return BlockingInThreads.of(send, lambda: where)
+    return BlockingInThreads.of(send, lambda: where, lambda: client)
 
 
 @contextmanager

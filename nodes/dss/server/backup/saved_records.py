@@ -68,6 +68,7 @@ def _cancelled_leases(machine: QueueMachine, queue: Queue, now_ms: int) -> Itera
             sent_at_ms=machine.unix_clock.unix_ms(row.sent_ms, row.sequence),
             started_at_ms=row.started_at_ms,
             ended_at_ms=now_ms,
+            ttl_ms=row.kind.result_ttl_ms,
         )  # fmt: skip
 
 

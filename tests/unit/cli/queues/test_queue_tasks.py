@@ -95,10 +95,15 @@ def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys
     with_dss(capsys, scenario)
 
 
-@pytest.mark.parametrize(("prefix", "key"), [("shop/eu_", "shop/eu_task/1"), ("b/", "shop/task/1")])
-def test_celery_result_key__stays_in_the_queues_namespace(prefix, key):
-    message = ("shop/celery", "export", "1", {PREFIX_HEADER: prefix}, b"", 0.0)
-    assert celery_notifications(*message, is_ordered=False).writes[0].key == key
+@pytest.mark.parametrize(
+    ("prefix", "is_own"),
+    [("shop/eu_", True), ("shop/a/", True), ("shop/b/", False), ("b/", False), ("shop", False)],
+)
+def test_celery_result_key__stays_in_the_queues_namespace(prefix, is_own):
+    message = ("shop/a/celery", "export", "1", {PREFIX_HEADER: prefix}, b"", 0.0)
+    steps = celery_notifications(*message, is_ordered=False)
+    assert [write.key for write in steps.writes] == [f"{prefix}task/1"] * is_own
+    assert len(steps.notices) == (not is_own)
 
 
 def test_failed_tasks__show_their_reason_traceback_and_worker(

@@ -12,10 +12,14 @@ from typing import Any
 import pydantic
 import pytest
 
-from dss.client import Client, Conflict, Indeterminate, Invalid, Queue, Worker, connect
+from dss.base.task_ids import new_task_id
+from dss.client import Client, Closed, Conflict, Indeterminate, Invalid, Queue, Worker, connect
 from dss.client.transport.queue_router import QueueRouter
+from dss.server.api.common.auth import Guard
 from helpers.clients.queue_stats import counts
+from helpers.in_process.queue_servers import run_with_queue_servers
 from helpers.in_process.worker_scenarios import dead_letter_reasons, running, with_worker
+from helpers.inputs.token_specs import secret_of, token_spec
 
 
 @pytest.mark.parametrize("variant", ["called", "returned", "from a pool", "send_blocking"])
@@ -250,3 +254,60 @@ def test_nodes_below_level_8__refuse_tasks_with_the_remedy_but_not_messages() ->
                 await call()
 
     with_worker(scenario, level=7)
+
+
+@pytest.mark.parametrize("has_client", [False, True])
+def test_call_on_an_event_loop_without_the_client__raises_even_if_it_is_not_awaited(has_client):
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        worker = worker if has_client else Worker()
+        mail = worker.task("mail")(lambda: None)
+        calls = [mail.send, lambda: worker.send_many([mail.prepare()]), lambda: mail.cancel("1")]
+
+        async def call_def_handlers() -> None:
+            for call in calls:
+                with pytest.raises(Closed if has_client else Invalid, match="event loop"):
+                    call()
+
+        await asyncio.to_thread(asyncio.run, call_def_handlers())
+
+    with_worker(scenario)
+
+
+def test_send_on_another_event_loop_with_its_own_client__is_awaited_there() -> None:
+    async def scenario(setting) -> None:
+        worker = Worker()
+        mail = worker.task("mail")(lambda: None)
+
+        async def send() -> None:
+            async with worker.lifespan(setting.urls):
+                await mail.send()
+
+        async with worker.lifespan(setting.urls) as client:
+            await asyncio.to_thread(asyncio.run, send())
+            await mail.send()
+            await counts(client.queue("tasks"), ready=2)
+
+    run_with_queue_servers(scenario)
+
+
+def test_task_sent_to_another_queue_of_its_worker__is_found_without_with_options() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        mail = worker.task("mail", result_ttl=60)(lambda: 7)
+        other = worker.task("other")(lambda: None)
+        cancelled, kept = [await mail.with_options(queue="urgent").send() for _ in range(2)]
+        assert [(await task.status(kept)).state for task in (mail, other)] == ["waiting", "unknown"]
+        assert (await other.cancel(cancelled)).state == "unknown"
+        assert (await mail.cancel(cancelled)).state == "cancelled"
+        async with running(worker):
+            assert await mail.result(kept) == 7
+
+    with_worker(scenario, queues=["tasks", "urgent"])
+
+
+def test_token_that_does_not_allow_another_queue_of_the_worker__gets_unknown() -> None:
+    async def scenario(setting) -> None:
+        async with connect(setting.urls, token=secret_of("site")) as client:
+            mail = Worker(client, queues=["tasks", "urgent"]).task("mail")(lambda: None)
+            assert (await mail.status(new_task_id())).state == "unknown"
+
+    run_with_queue_servers(scenario, Guard([token_spec("site", "tasks")]))

@@ -13,6 +13,7 @@ from dss.server.api.common.stream_dispatch import StreamDispatcher
 from dss.server.api.queues.task_results import add_result, read_result
 from dss.server.api.queues.task_schemas import ResultArgs, StreamTaskResult
 from dss.server.api.queues.task_status import add_record
+from dss.server.config.scopes import QUEUE_DESCRIBE
 from dss.server.core.queues.endings import SUCCEEDED
 from dss.server.core.queues.receipts import message_id
 from dss.server.core.queues.task_lookup import Found
@@ -35,7 +36,9 @@ class StreamResultWaits:
         service = self._service
         until_s = self._clock() + args.wait_ms / 1_000
         entry = service.known(args.queue)
-        if entry is not None and args.by != "message" and is_own_id(args.id):
+        scope = self._stream.connection.caller.scope
+        may_describe = scope is None or scope.allows(QUEUE_DESCRIBE, args.queue)
+        if entry is not None and may_describe and args.by != "message" and is_own_id(args.id):
             name = args.name and _fitting_name(args.name)
             on_done = partial(self._on_done, request_id, args)
             read = ResultRead(args.queue, bytes.fromhex(args.id), name, until_s, on_done)

@@ -1,9 +1,11 @@
 """The operation that reads a task's result, and its access rule.
 
 Results used to be cache values, and exactly the tokens that could read those can read them here.
+Anything that the cache did not have needs the same action on the queue as in a task's status.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -12,7 +14,7 @@ from aiohttp import web
 from dss.base.error_text import TIMEOUT_REASON_START
 from dss.base.names import fitting_key
 from dss.base.task_formats import DJANGO_PREFIX, RESULTS_PREFIX
-from dss.base.task_ids import KIND_HEADER, parse_kind
+from dss.base.task_ids import KIND_HEADER, is_own_id, parse_kind
 from dss.base.task_states import UNFINISHED, TaskState
 from dss.server.api.common.callers import Caller, caller_of
 from dss.server.api.common.permissions import Permission, Requirement, Requirements
@@ -27,8 +29,15 @@ from dss.server.api.queues.task_schemas import (
     StreamTaskResult,
     TaskResult,
 )
-from dss.server.api.queues.task_status import Retry, TaskError, describe_known, describe_retry
-from dss.server.config.scopes import CACHE_READ, QUEUE_PEEK
+from dss.server.api.queues.task_status import (
+    Retry,
+    TaskError,
+    TaskStatus,
+    describe_known,
+    describe_retry,
+    without_contents,
+)
+from dss.server.config.scopes import CACHE_READ, QUEUE_DESCRIBE, QUEUE_PEEK
 from dss.server.core.queues.retries import retries_of
 from dss.server.core.queues.task_records import TaskRecord
 from dss.server.services.queues.service import QueueService
@@ -58,30 +67,75 @@ async def read_result(
 ) -> StreamTaskResult:
     """Wait for a task's end, and describe it. Raise Forbidden for a Django task that is hidden."""
     service.partitions.require_task_records()
-    situation = await service.situations.wait(queue, args.id, args.by, args.name, wait_ms)
+    may_describe = caller.may(QUEUE_DESCRIBE, queue)
+    is_visible = None if may_describe else partial(_is_visible, args.id, service.unix_ms)
+    situation = await service.situations.wait(
+        queue, args.id, args.by, args.name, wait_ms, is_visible
+    )
     now_ms = service.unix_ms()
     status = describe_known(queue, situation, now_ms)
-    response = StreamTaskResult(
-        status.state, status.id, status.task_id, status.attempts, status.sent_at_ms,
-        status.started_at_ms, status.ended_at_ms, status.worker, None, status.location,
-    )  # fmt: skip
     if situation.state == TaskState.UNKNOWN:
-        return response
+        return StreamTaskResult(status.state)
     is_django = situation.framework == "django"
     if is_django:
         caller.authorize(_READ_DJANGO_RESULT, queue)
     may_peek = caller.may(QUEUE_PEEK, queue) and caller.may(QUEUE_PEEK, status.location or queue)
-    if status.error is not None and (may_peek or is_django or _stores_result(situation)):
-        response.error = with_reason(status.error)
-    if is_django:
-        response.retries = _retries(situation) or None
+    is_kept = _is_within_ttl(situation, now_ms)
+    # The cache had the whole life of a Django task, but only the outcome of any other.
+    if may_peek or (is_django and is_kept):
+        response = _with_contents(status, situation)
+    else:
+        response = _described(without_contents(status)) if may_describe else _bare(status, caller)
+        if is_kept and status.error is not None and situation.state == TaskState.FAILED:
+            response.error = with_reason(TaskError(status.error.message, status.error.type))
     if situation.state not in UNFINISHED:
         add_result(response, situation.stored.record, now_ms)
-    if is_django and response.result_json is None and (message := situation.message) is not None:
-        response.message = {"body_json": message.body, "headers": message.headers or {}}
-        if message.base64:  # No replica has an intact payload.
-            response.message = None
+    if response.result_json is not None:
+        response.message = None
     return response
+
+
+def _described(status: TaskStatus) -> StreamTaskResult:
+    return StreamTaskResult(
+        status.state, status.id, status.task_id, status.attempts, status.sent_at_ms,
+        status.started_at_ms, status.ended_at_ms, status.worker, None, status.location,
+    )  # fmt: skip
+
+
+def _with_contents(status: TaskStatus, situation: Situation) -> StreamTaskResult:
+    response = _described(status)
+    response.error = status.error and with_reason(status.error)
+    if situation.framework == "django":
+        response.retries = _retries(situation) or None
+        message = situation.message
+        # With `base64`, no replica has an intact payload.
+        if message is not None and not message.base64:
+            response.message = {"body_json": message.body, "headers": message.headers or {}}
+    return response
+
+
+def _bare(status: TaskStatus, caller: Caller) -> StreamTaskResult:
+    """Return what a token needs to wait for a result, if it may not describe the queue."""
+    response = StreamTaskResult(status.state, status.id, ended_at_ms=status.ended_at_ms)
+    if status.state == TaskState.MOVED and status.location is not None:
+        may_follow = caller.may(CACHE_READ, fitting_key(f"{RESULTS_PREFIX}{status.location}/"))
+        response.location = status.location if may_follow else None
+    return response
+
+
+def _is_visible(asked_id: str, unix_ms: Callable[[], int], situation: Situation) -> bool:
+    """Return True if a token that may not describe the queue may know of a task."""
+    record = situation.stored.record
+    is_kept = _is_within_ttl(situation, unix_ms())
+    if is_kept and record is not None and record.result_ttl_ms:
+        return True
+    if situation.framework not in ("worker", "django"):
+        return False
+    if situation.stored.task_key is None:
+        return situation.state in UNFINISHED  # Its caller has no other id to wait for.
+    # A message id can be guessed, so it shows only an outcome that the cache would have had.
+    has_outcome = is_kept and situation.state in (TaskState.FAILED, TaskState.CANCELLED)
+    return has_outcome or is_own_id(asked_id[:32])
 
 
 def add_result(response: StreamTaskResult, record: TaskRecord | None, now_ms: int) -> None:
@@ -108,16 +162,16 @@ def _retries(situation: Situation) -> list[Retry]:
     return [msgspec.structs.replace(retry, error=with_reason(retry.error)) for retry in described]
 
 
-def _stores_result(situation: Situation) -> bool:
-    """Return True if the task's error would have been in its stored outcome."""
+def _is_within_ttl(situation: Situation, now_ms: int) -> bool:
+    """Return True if a task stores results, and is unfinished or has ended within their TTL."""
     record, item = situation.stored.record, situation.item
-    if record is not None and record.result_ttl_ms:
-        return True
-    if item is None:
-        # A record lacks the kind's TTL, and the tasks of a `Worker` usually have one.
-        return record is not None and record.framework == "worker"
-    kind = parse_kind((item.headers or {}).get(KIND_HEADER, ""))
-    return kind is not None and kind.result_ttl_ms > 0
+    if record is not None:
+        return now_ms < record.ended_at_ms + (record.result_ttl_ms or record.ttl_ms)
+    kind = parse_kind((item.headers or {}).get(KIND_HEADER, "")) if item else None
+    if kind is None or not kind.result_ttl_ms:
+        return False
+    ended_at_ms = situation.stored.ended_at_ms
+    return situation.state in UNFINISHED or now_ms < ended_at_ms + kind.result_ttl_ms
 
 
 async def _serve(service: QueueService, route: Route, request: web.Request) -> web.Response:

@@ -69,7 +69,7 @@ class TaskResult(msgspec.Struct, omit_defaults=True, gc=False):
     worker: str | None = None
     """The `host:pid` of the process that ran the task last."""
     error: TaskError | None = None
-    """The last failure. For a task that stores no results, it needs `queue.peek`."""
+    """The last failure. Without `queue.peek`, only the final one of a task that stores results."""
     location: str | None = None
     """The queue that has the message of a `failed` task as a dead letter, or of a `moved` one."""
     result_missing: Literal["not_stored", "results_full", "expired"] | None = None
@@ -136,6 +136,8 @@ class CancelledTasks(msgspec.Struct):
     """The number of cancelled tasks whose result could not be stored in the cache."""
     not_notified_reason: str | None = None
     """The first such failure, or null if there is none."""
+    escaped: int = 0
+    """The number of tasks that have sent a retry to another queue, where it is not cancelled."""
 
 
 class RerunTaskRequest(TaskId, forbid_unknown_fields=True):

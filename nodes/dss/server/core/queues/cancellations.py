@@ -72,6 +72,16 @@ class Cancellations(Partition):
         if (key := record.task_key) is not None:
             self._tasks_of(queue).set_tombstones((key,), self._log_ms)
 
+    def leased_tombstones(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the (queue, key) of each marked lease whose tombstone no new run has lifted."""
+        for sequence, name in self._cancelling.items():
+            queue = self._queues.get(name)
+            record = queue.messages.get(sequence) if queue else None
+            if queue is None or record is None or record.outcome != CANCELLED:
+                continue
+            if (key := record.task_key) is not None and key in queue.tasks.tombstones:
+                yield name, key
+
     def _set_tombstones(self, command: SetTombstones) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:

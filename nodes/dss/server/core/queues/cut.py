@@ -132,8 +132,11 @@ class ExportedPartition(QueueMachine):
         self._allocate(queue)
         self._in_use[queue.name] = queue
         for record in chain([first], rows):
-            if (entry := queue.history.find(record.sequence)) is not None:
-                queue.history.remove(entry)
+            # A late ack puts a moved message into the history of its original queue.
+            origin = self._queues.get(record.failure.origin[0]) if record.failure.moved else None
+            for history in (queue.history, (origin or queue).history):
+                if (entry := history.find(record.sequence)) is not None:
+                    history.remove(entry)
             if record.state == DEAD:
                 queue.dead.add(record)
             elif record.must_not_rerun:

@@ -168,7 +168,7 @@ class DeadLetters(Partition):
                 failure = Failure(headers=() if was_moved else failure.headers)
             letter.started_at_ms = letter.late_receipt = 0
             if to.tasks.tombstones and (key := letter.task_key) is not None:
-                to.tasks.remove_tombstone(key)
+                self._lift_tombstone(to, key)
             self._enqueue_letter(to, letter, failure)
         queue.counters.redriven += len(letters)
         self.effort += ROW_EFFORT * len(letters)

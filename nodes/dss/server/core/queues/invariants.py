@@ -25,7 +25,7 @@ from dss.server.core.queues.records import (
     key_hash,
     with_dead_headers,
 )
-from dss.server.core.queues.sizes import metadata_size
+from dss.server.core.queues.sizes import KIND_BYTES, metadata_size
 from dss.server.core.queues.task_rows import task_of
 
 
@@ -97,6 +97,8 @@ def check_records(records: RecordStore, payloads: PayloadBuffer) -> set[int]:
         assert not series.is_full, context
         pages.update(series.pages_after(payloads.spilled))
         kept.update(filter(payloads.spilled.__lt__, series.kept_payloads()))
+    assert records.outlasted.keys() <= records.queues.keys(), records.outlasted
+    totals.memory += KIND_BYTES * sum(map(len, records.outlasted.values()))
     assert records.totals == totals, (records.totals, totals)
     assert kept == {key: count for key, count in records.kept.items() if key > payloads.spilled}
     assert None not in payloads.get([*sorted(pages), *kept]), "a record has lost its payload"

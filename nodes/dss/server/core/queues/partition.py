@@ -100,6 +100,8 @@ class Partition:
         """The (queue, sequence number) of the messages that an earlier cancellation has just ended.
         It is filled only with `attaches_payloads`. Not replicated.
         """
+        self.lifted: list[tuple[str, bytes]] = []
+        """The same for the (queue, key) of the tombstones that a new run has just removed."""
         self.unix_clock = UnixClock()
         self._cancelling: dict[int, str] = {}
         """The queue of each leased message that was cancelled, by sequence number. It is derived
@@ -372,23 +374,34 @@ class Partition:
             self.cancelled_later.append((queue.name, record.sequence))
 
     def _retire(
-        self, queue: Queue, index: MessageIndex, span: Span, ending: Ending, ended_ms: int
+        self,
+        queue: Queue,
+        index: MessageIndex,
+        span: Span,
+        ending: Ending,
+        ended_ms: int,
+        origin: Queue | None = None,
     ) -> None:
-        """Dispose of rows that ended at log time `ended_ms`. The caller removes them."""
+        """Dispose of rows that ended at log time `ended_ms`. The caller removes them.
+
+        Args:
+            origin: the queue whose history gets the rows, if that is not `queue`.
+        """
+        origin = origin or queue
         sequences = span.values(SEQUENCE)
         self._note_ends(queue, index, span, sequences, ending.outcome, ended_ms)
         pinned = 0
         for mark in self.marks.values() if self.marks else ():
             pinned = max(pinned, mark.pin(queue, index, span))
             self.effort += ROW_EFFORT + pinned
-        if queue.settings.history_ms is None:
+        if origin.settings.history_ms is None:
             unpinned = sequences[pinned:] if pinned else sequences
             self.payloads.drop(self._unkept(unpinned) if self.records.kept else unpinned)
             return
         clock = self.unix_clock
         is_letter = index is queue.dead
         unix_ms = clock.unix_ms(ended_ms, sequences[0]) if is_letter else clock.unix_ms(ended_ms)
-        self._history_of(queue).keep(index, span, ending, unix_ms, clock)
+        self._history_of(origin).keep(index, span, ending, unix_ms, clock)
         self.effort += ROW_EFFORT + len(sequences)
 
     def _note_ends(
@@ -434,6 +447,18 @@ class Partition:
                 filter(queue.tasks.tombstones.__contains__, keys), self._log_ms
             )
 
+    def _lift_tombstone(self, queue: Queue, key: bytes) -> None:
+        """Remove the tombstone of a task that runs again, if it has one."""
+        if key in queue.tasks.tombstones:
+            queue.tasks.remove_tombstone(key)
+            if self.attaches_payloads:
+                self.lifted.append((queue.name, key))
+
+    def take_lifted(self) -> list[tuple[str, bytes]]:
+        """Return and clear `lifted`."""
+        lifted, self.lifted = self.lifted, []
+        return lifted
+
     def _has_marked_lease(self, queue: Queue, key: bytes) -> bool:
         return any(record.outcome for record in queue.messages.with_key(key))
 
@@ -466,10 +491,14 @@ class Partition:
     ) -> None:
         """Store the alias from a merged send's key to a message that has ended."""
         now_ms = self.unix_clock.unix_ms(self._log_ms)
-        record = task_records.alias_record(key, sequence, survivor, now_ms, expires_at_ms)
         # An alias that may lead to a result must not be dropped early.
         keep_ms = expires_at_ms - now_ms
         is_optional = keep_ms <= task_records.RETENTION_MS_MIN and not self.has_results(queue.name)
+        if self.records.refuses_results:
+            # The leader still accepts some merged sends, whose aliases must not grow without limit.
+            is_optional = True
+            expires_at_ms = min(expires_at_ms, now_ms + task_records.RETENTION_MS_MIN)
+        record = task_records.alias_record(key, sequence, survivor, now_ms, expires_at_ms)
         self.records.add(
             queue.name, record, class_of(0 if is_optional else max(1, keep_ms)), now_ms
         )

@@ -191,6 +191,9 @@ class RecordStore:
         full: the series that have a full page, which the current log entry has yet to close.
         kept: for each buffered payload of a message, how many records keep it. It may still list
             payloads that have been spilled.
+        outlasted: by queue, the kinds with results that are kept longer than the kind's own TTL,
+            each with the Unix time at which the last of them expires. The kind's later records
+            stay until then, or such a result would return after a later run of its id has expired.
     """
 
     def __init__(self) -> None:
@@ -201,6 +204,7 @@ class RecordStore:
         self.refuses_results = False
         self.full: dict[Series, None] = {}
         self.kept: dict[int, int] = {}
+        self.outlasted: dict[str, dict[TaskKind, int]] = {}
 
     def series(self, queue: str, number: int) -> Series:
         """Return a series for writing. The caller must add a record."""
@@ -226,6 +230,23 @@ class RecordStore:
         self.full.pop(series, None)
         if not self.queues[queue]:
             del self.queues[queue]
+            self.totals.memory -= sizes.KIND_BYTES * len(self.outlasted.pop(queue, ()))
+
+    def outlast(self, queue: str, kind: TaskKind, until_ms: int) -> None:
+        """Note that a record of `kind` stays until a Unix time, despite the kind's shorter TTL."""
+        kinds = self.outlasted.setdefault(queue, {})
+        if kind not in kinds:
+            self.totals.memory += sizes.KIND_BYTES
+        kinds[kind] = max(kinds.get(kind, 0), until_ms)
+
+    def forget_outlasted(self, now_ms: int) -> None:
+        """Remove the expired items of `outlasted`."""
+        for queue, kinds in list(self.outlasted.items()):
+            for kind in [kind for kind, until_ms in kinds.items() if until_ms <= now_ms]:
+                del kinds[kind]
+                self.totals.memory -= sizes.KIND_BYTES
+            if not kinds:
+                del self.outlasted[queue]
 
     def keep(self, sequence: int) -> None:
         self.kept[sequence] = self.kept.get(sequence, 0) + 1
@@ -291,16 +312,19 @@ class RecordStore:
             ) = row  # fmt: skip
             if not (kind_number or result or is_cancelled):
                 continue
-            framework, ttl_ms, name = kinds[kind_number] if kind_number else _NO_KIND
+            framework, ttl_ms, name = kind = kinds[kind_number] if kind_number else _NO_KIND
+            # With a full budget, the records of a kind without a TTL must stay optional.
+            if queue in self.outlasted and (ttl_ms or not self.refuses_results):
+                ttl_ms = max(ttl_ms, self.outlasted[queue].get(kind, 0) - now_ms)
             value, result_ttl_ms, payload_bytes = None, 0, 0
             if result is not None:
                 name = name or result.name
                 result_ttl_ms = result.ttl_ms
                 if not self.refuses_results:
                     value = result.value
-                    # All records of a kind stay equally long, or an outdated one could outlive the
-                    # one that has replaced it.
                     ttl_ms = ttl_ms if ttl_ms > result_ttl_ms else result_ttl_ms
+                    if kind_number and result_ttl_ms > kind.result_ttl_ms:
+                        self.outlast(queue, kind, now_ms + retention_ms(result_ttl_ms))
             elif framework != "worker" and self._keeps_payload(framework, outcome, ttl_ms):
                 payload_bytes = _payload_bytes(span, position)
                 self.keep(sequence)
@@ -321,6 +345,7 @@ class RecordStore:
                 sent_ms + offset_ms if sent_ms > since_ms else clock.unix_ms(sent_ms, sequence),
                 now_ms if is_ack and lease_kind == PROVISIONAL else started_at_ms, now_ms,
                 failure.cause, failure.reason, failure.report, value, result_ttl_ms, moved_to,
+                b"", False, ttl_ms,
             ),)  # fmt: skip
         self._append_fields(queue, batch_ttl_ms, batch, kept_bytes, now_ms)
 

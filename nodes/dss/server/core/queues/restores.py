@@ -193,7 +193,8 @@ def _set_position(queue: Queue, restore_id: str, position: int) -> None:
 def _result_ttl_ms(record: TaskRecord) -> int:
     """Return the TTL from which a record has got its retention, or 0 if it may have had none."""
     keep_ms = record.expires_at_ms - record.ended_at_ms
-    return keep_ms if record.result_ttl_ms or keep_ms > task_records.RETENTION_MS_MIN else 0
+    has_ttl = record.ttl_ms or record.result_ttl_ms or keep_ms > task_records.RETENTION_MS_MIN
+    return keep_ms if has_ttl else 0
 
 
 def _state(item: RestoredMessage) -> int:

@@ -5,7 +5,7 @@ from typing import Final
 
 from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
-from dss.server.core.queues import record_store
+from dss.server.core.queues import record_store, task_tables
 from dss.server.core.queues.commands import BulkResult, RefuseResults, TrimRecords
 from dss.server.core.queues.marks import sequences_after
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, Partition
@@ -48,9 +48,8 @@ class Retention(Partition):
             if queue.tasks.ended and not self.marks:
                 return 0
             if queue.tasks.tombstones:
-                times_ms.append(
-                    self.unix_clock.unix_ms(next(iter(queue.tasks.tombstones.values())))
-                )
+                expiry_ms = next(iter(queue.tasks.tombstones.values()))
+                times_ms.append(self.unix_clock.unix_ms(expiry_ms + task_tables.LINGER_MS))
         return min(times_ms, default=None)
 
     def _refuse_results(self, command: RefuseResults) -> Result:
@@ -66,6 +65,7 @@ class Retention(Partition):
             left -= 0 if self.marks else self._store_aliases(self._queues[name], left)
         self.effort += ROW_EFFORT * (SWEEP_ITEMS_MAX - left)
         all_series = self.records.in_order()
+        self.records.forget_outlasted(now_ms)
         before = self.records.totals.records
         released: list[int] = []
         steps = 0
@@ -92,7 +92,8 @@ class Retention(Partition):
 
     def _expire_tombstones(self, queue: Queue, limit: int) -> int:
         tombstones = queue.tasks.tombstones
-        expired = takewhile(lambda key: tombstones[key] <= self._log_ms, tombstones)
+        until_ms = self._log_ms - task_tables.LINGER_MS
+        expired = takewhile(lambda key: tombstones[key] <= until_ms, tombstones)
         keys = list(islice(expired, limit))
         for key in keys:
             if self._has_marked_lease(queue, key):

@@ -165,7 +165,7 @@ class Sends(Partition):
             if task is None or (key := task[0]) not in tombstones:
                 continue
             if RETRY_HEADER not in (message.headers or ()):
-                queue.tasks.remove_tombstone(key)
+                self._lift_tombstone(queue, key)
             elif tombstones[key] > self._log_ms or self._has_marked_lease(queue, key):
                 self._end_cancelled(queue, queue.messages[sequence])
                 self.effort += ROW_EFFORT

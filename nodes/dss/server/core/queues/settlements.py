@@ -266,7 +266,8 @@ class Settlements(DeadLetters):
         self._write_records(queue, index, span, ending, results)
         if holder is not queue:
             self._note_ends(queue, index, span, (record.sequence,), ending.outcome, self._log_ms)
-        self._retire(holder, index, span, ending, self._log_ms)
+        # In the history of a dead-letter queue, a moved message stands for a failure of its origin.
+        self._retire(holder, index, span, ending, self._log_ms, origin=queue)
         if record.state == DEAD:
             index.remove(span)
         else:
@@ -557,7 +558,12 @@ class Settlements(DeadLetters):
         else:
             if not record.lease_kind & DRAINING:
                 self._count_interruption(record)
-            self._requeue(queue, record, 0, EXPIRED, "")
+            if record.must_not_rerun:
+                # Its worker never stops it for a lost lease, so even a marked task may still run.
+                # Only a dead letter keeps the receipt with which its late outcome counts.
+                self._dead_letter(queue, record, EXPIRED, WORKER_LOST_REASON, may_move=False)
+            else:
+                self._requeue(queue, record, 0, EXPIRED, "")
 
     def _count_interruption(self, record: Record) -> None:
         if self.level >= PROVISIONAL_LEVEL:

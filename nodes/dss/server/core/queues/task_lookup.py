@@ -193,7 +193,7 @@ class _Lookup:
             if record.outcome == ALIAS or record.expires_at_ms <= self._now_ms:
                 continue
             is_same = (record.outcome, record.deliveries) == (found.outcome, found.row.deliveries)
-            # After a late ack, only the record has the outcome of a moved message.
+            # The deliveries of a moved message keep growing in its dead-letter queue.
             if (
                 (is_same or is_moved)
                 if record.sequence == found.sequence

@@ -76,6 +76,8 @@ class TaskRecord(RecordHead, frozen=True, array_like=True, gc=False):
     """In an alias, the key of the surviving message, if that is known."""
     is_restored: bool = False
     """True if `dss queue restore` has added the record. Its message then has another id."""
+    ttl_ms: _Number = 0
+    """The TTL from which the record has its retention, or 0 if its task stores no results."""
 
     @property
     def deliveries(self) -> int:

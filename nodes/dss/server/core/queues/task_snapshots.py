@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from dss.base.task_ids import TaskKind
 from dss.server.core.machine import array_header
 from dss.server.core.queues.page_groups import (
     PAGE_ROW_BYTES,
@@ -61,6 +62,7 @@ class TasksState(msgspec.Struct, frozen=True, array_like=True):
     refuses_results: bool
     series: list[SeriesState]
     tables: list[TablesState]
+    outlasted: list[tuple[str, TaskKind, int]]
 
 
 def is_needed(records: RecordStore, queues: Iterable[Queue]) -> bool:
@@ -72,7 +74,7 @@ def is_needed(records: RecordStore, queues: Iterable[Queue]) -> bool:
 def pieces(records: RecordStore, queues: Iterable[Queue]) -> Iterator[bytes]:
     """Yield an encoded `TasksState`. The large parts of a group are yielded without a copy."""
     all_series = records.in_order()
-    yield array_header(4) + _encode(records.newest) + _encode(records.refuses_results)
+    yield array_header(5) + _encode(records.newest) + _encode(records.refuses_results)
     yield array_header(len(all_series))
     for queue, number, series in all_series:
         head = (queue, number, series.opened_at_ms, series.highs, series.open)
@@ -90,6 +92,8 @@ def pieces(records: RecordStore, queues: Iterable[Queue]) -> Iterator[bytes]:
         for table in (tables.aliases, tables.ended, tables.tombstones):
             yield array_header(len(range(0, len(table), _CHUNK_ITEMS)))
             yield from map(_encode, batched(table.items(), _CHUNK_ITEMS, strict=False))
+    outlasted = records.outlasted.items()
+    yield _encode(sorted((name, *item) for name, kinds in outlasted for item in kinds.items()))
 
 
 def load_records(saved: TasksState, spilled: int, current: RecordStore) -> RecordStore:
@@ -111,6 +115,8 @@ def load_records(saved: TasksState, spilled: int, current: RecordStore) -> Recor
         series.append(state.open, kept_bytes, state.opened_at_ms)
         for sequence in filter(spilled.__lt__, series.kept_payloads()):
             records.keep(sequence)
+    for queue, kind, until_ms in saved.outlasted:
+        records.outlast(queue, kind, until_ms)
     return records
 
 

@@ -9,6 +9,10 @@ TOMBSTONE_MS: Final = 60_000
 """How long a cancellation still applies to retries after the task's last lease has ended. This is a
 replicated rule of feature level 8.
 """
+LINGER_MS: Final = 30_000
+"""How long an expired tombstone stays without effect. A new run is reported to the other partitions
+only if it meets one, and that of the partition with the lease can end one renewal later.
+"""
 
 
 class TaskTables:
@@ -19,7 +23,7 @@ class TaskTables:
         merged: the keys of `aliases`, by that sequence number.
         ended: the survivors that have ended, and whose aliases have yet to become records. Each has
             its key, or b"" without one, and the Unix time at which its record expires.
-        tombstones: the log time at which each cancelled key may be forgotten, in ascending order.
+        tombstones: the log time at which each cancellation stops applying, in ascending order.
         holds: the log time at which each `HoldDeliveries` ends, by holder.
     """
 

@@ -473,6 +473,8 @@ class QueueService:
     def _tasks_ended(self, machine: QueueMachine) -> None:
         if machine.cancelled_later:
             self._upkeep.complete_later(machine)
+        if machine.lifted:
+            self._upkeep.lift_elsewhere(machine)
         self.waiters.wake_ended(machine)
 
     def _stepped_down(self, partition: int) -> None:

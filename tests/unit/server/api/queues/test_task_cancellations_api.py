@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dss.base.task_formats import NOTICE_HEADER, WORKFLOW_HEADER
+from dss.base.task_formats import NOTICE_HEADER, PREFIX_HEADER, WORKFLOW_HEADER
 from dss.base.task_ids import RETRY_HEADER
 from dss.server.api.common.auth import Guard
 from dss.server.services.queues.tasks import bulk_cancellations
@@ -13,6 +13,8 @@ from helpers.inputs.token_specs import bearer_of, token_spec
 from helpers.waiting import until
 
 IN_CHORD = {WORKFLOW_HEADER: "1"}
+KEYS = "abcdefghijkl"
+"""Enough message keys to reach each of four partitions."""
 partitions = pytest.mark.parametrize("partitions", [1, 4])
 
 
@@ -228,3 +230,119 @@ def test_cancel_many__is_not_outrun_by_a_consumer_and_waits_for_the_leased_tasks
         assert (await jobs.receive(wait_ms=5_000))["id"] == later
 
     with_jobs(scenario, {"partitions": partitions})
+
+
+def test_lagging_replica_without_a_leader__reports_no_end_that_a_rerun_may_have_outdated():
+    async def scenario(jobs):
+        sent, world = await jobs.send_task(), jobs.setting.world
+        await jobs.cancel(sent)
+        lagging = await jobs.leader() % 3 + 1
+        for number in world.queue_groups():
+            del world.groups[number].machines[f"queue-{lagging}"]  # It gets no further entries.
+        await jobs.post("tasks/rerun", await jobs.leader(), id=sent)
+        world.link(f"queue-{lagging}", up=False)
+        responses = [
+            await jobs.setting.get(f"jobs/tasks/status?id={sent}", lagging),
+            await jobs.setting.get(f"jobs/tasks/result?id={sent}", lagging),
+            await jobs.setting.post("jobs/tasks/cancel", {"id": sent}, lagging),
+        ]
+        assert [status for status, _ in responses] == [503, 503, 503]
+
+    with_jobs(scenario, HISTORY)
+
+
+@pytest.mark.parametrize("end", ["tombstone", "release"])
+def test_cancellation_that_ends_a_task_later__leaves_the_cache_to_a_worker(end):
+    manager = token_spec("manager", "jobs", actions=["queue.*"])
+
+    async def scenario(jobs):
+        jobs.setting.http.headers.update(bearer_of("manager"))
+        await jobs.send_indexed_celery("42")
+        receipt = (await jobs.receive())["receipt"]
+        await jobs.cancel("42", wait_ms=0)
+        if end == "tombstone":
+            await jobs.send_indexed_celery("42", 1)
+        else:
+            await jobs.post("release", receipt=receipt)
+        assert (await notices(jobs), jobs.cache_writes) == (["42"], [])
+
+    with_jobs(scenario, guard=Guard([token_spec("all"), manager]))
+
+
+def test_result_prefix_of_another_namespace__directs_no_write_or_deletion():
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("42", headers={PREFIX_HEADER: "jobs/billing/"})
+        assert "result_key" not in await jobs.status("42", notifications="true")
+        await jobs.cancel("42")
+        assert (jobs.cache_writes, await notices(jobs)) == ([], ["42"])
+
+    with_jobs(scenario)
+
+
+async def retry_in_all_partitions(jobs):
+    """Send retries of `order-42` once the leaders have had time to act, and return their states."""
+    await asyncio.sleep(0.05)
+    retries = [await jobs.send_indexed_celery("order-42", 1, key=key) for key in KEYS]
+    assert len({retry.partition("-")[0] for retry in retries}) == 4
+    return {await jobs.state(retry) for retry in retries}
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_id_of_a_cancelled_task__can_be_reused_in_another_partition(has_run):
+    async def scenario(jobs):
+        old = await jobs.send_indexed_celery("order-42", key="a")
+        receipt = has_run and (await jobs.receive(wait_ms=5_000))["receipt"]
+        await jobs.cancel("order-42", wait_ms=0)
+        if has_run:
+            await jobs.post("ack", receipt=receipt, outcome="cancelled")
+        new = await jobs.send_indexed_celery("order-42", key="b")
+        assert new.partition("-")[0] != old.partition("-")[0]
+        assert await retry_in_all_partitions(jobs) == {"waiting"}
+
+    with_jobs(scenario, {"partitions": 4})
+
+
+def test_redrive_of_a_task_that_failed_despite_its_cancellation__may_retry_in_any_partition():
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42")
+        receipt = (await jobs.receive(wait_ms=5_000))["receipt"]
+        await jobs.cancel("order-42", wait_ms=0)
+        await jobs.post("reject", receipt=receipt)
+        await jobs.post("dead/redrive", all=True)
+        assert await retry_in_all_partitions(jobs) == {"waiting"}
+
+    with_jobs(scenario, {"partitions": 4})
+
+
+def test_retry_of_a_stalled_worker__is_cancelled_in_every_partition():
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42")
+        receipt = (await jobs.receive(wait_ms=5_000))["receipt"]
+        await jobs.post("nack", receipt=receipt)
+        await jobs.cancel("order-42")
+        assert await retry_in_all_partitions(jobs) == {"cancelled"}
+
+    with_jobs(scenario, {"partitions": 4})
+
+
+@pytest.mark.parametrize("request_kind", ["earlier", "later", "many"])
+def test_cancel_of_a_task_whose_retry_is_in_another_queue__reports_no_success(request_kind):
+    async def scenario(jobs):
+        await jobs.send_indexed_celery("order-42")
+        receipt = (await jobs.receive())["receipt"]
+        path, body = "jobs/tasks/cancel", {"id": "order-42"}
+        if request_kind == "many":
+            path, body = "jobs/tasks/cancel-many", {"all": True}
+        if request_kind != "later":
+            cancelling = asyncio.create_task(jobs.setting.post(path, body))
+            await until(lambda: jobs.waiters)
+        await jobs.post("ack", receipt=receipt, outcome="retried")
+        if request_kind == "later":
+            cancelling = jobs.setting.post(path, body)
+        status, response = await cancelling
+        if request_kind == "many":
+            assert [response.get(name) for name in ("cancelled", "escaped")] == [0, 1]
+        else:
+            assert (status, response.get("code")) == (409, "retry_escaped")
+
+    with_jobs(scenario)

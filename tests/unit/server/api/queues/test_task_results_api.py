@@ -416,3 +416,90 @@ def test_records__count_in_their_own_budget_and_keep_their_queue_from_expiring()
         assert with_results < 20 < idle
 
     with_jobs(scenario, {"expires_ms": 3_600_000})
+
+
+READER = token_spec("reader", "dss/results/", "dss/django-tasks/", actions=["cache.read"])
+SENDER = token_spec("sender", "dss/results/", "jobs", actions=["cache.read", "queue.send"])
+WITH_READERS = Guard([token_spec("all"), READER, SENDER])
+FAILURE = {"reason": "KeyError: 'secret'", "report": {"traceback": "secret.py, line 1"}}
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+@pytest.mark.parametrize("framework", ["celery", "worker", "django"])
+def test_task_without_a_result_ttl__shows_a_token_for_results_nothing(framework, has_failed):
+    async def scenario(jobs):
+        if framework == "celery":
+            message_id = await jobs.send_indexed_celery("secret-order")
+        else:
+            sent = await jobs.send_task("secret", framework, ttl_ms=0)
+            message_id = (await jobs.status(sent))["id"]
+        if has_failed:
+            await jobs.finish(outcome="failed", **FAILURE)
+        jobs.setting.http.headers.update(bearer_of("reader"))
+        for asked in (message_id, "secret-order"):
+            assert await jobs.result(asked, wait_ms=100) == {"state": "unknown"}
+        jobs.setting.http.headers.update(bearer_of("sender"))
+        if framework != "django":
+            result = await jobs.result(message_id)
+            assert result["state"] == ("failed" if has_failed else "waiting")
+            assert "secret" not in str(result)
+
+    with_jobs(scenario, guard=WITH_READERS)
+
+
+def test_token_for_results__gets_the_value_or_the_final_reason_and_no_details():
+    async def scenario(jobs):
+        good = await jobs.send_task()
+        await jobs.finish("nack", **FAILURE)
+        await jobs.succeed(7)
+        plain = await jobs.send_task()
+        await jobs.succeed(8)
+        bad = await jobs.send_task()
+        await jobs.finish(outcome="failed", **FAILURE)
+        expired = await jobs.send_task(ttl_ms=1)
+        await jobs.finish("reject", **FAILURE)
+        waiting, leader = await jobs.send_task(), await jobs.leader()
+        await asyncio.sleep(0.02)
+        jobs.setting.http.headers.update(bearer_of("reader"))
+        ended = {"state", "id", "ended_at_ms"}
+        assert (await jobs.result(good)).keys() == ended | {"result"}
+        _, result = await (await jobs.stream(leader)).one("task.result", queue="jobs", id=plain)
+        assert result.keys() == ended | {"result_json"}
+        error = {"type": "KeyError", "message": "'secret'", "reason": "KeyError: 'secret'"}
+        assert (await jobs.result(bad))["error"] == error
+        assert "error" not in await jobs.result(expired)
+        assert (await jobs.result(waiting))["state"] == "waiting"
+
+    with_jobs(scenario, guard=WITH_READERS)
+
+
+@pytest.mark.parametrize("partitions", [1, 4])
+def test_rerun__is_remembered_for_as_long_as_the_result_that_it_outdates(partitions):
+    async def scenario(jobs):
+        sent = await jobs.send_task(ttl_ms=1_000)
+        receipt = (await jobs.receive(wait_ms=5_000))["receipt"]
+        results = [{"value": 1, "ttl_ms": 86_400_000}]
+        await jobs.post("ack", receipt=receipt, outcome="succeeded", results=results)
+        await jobs.post("tasks/rerun", id=sent)
+        headers = (await jobs.receive(wait_ms=5_000))["headers"]
+        assert headers == task_headers(sent, ttl_ms=86_400_000)
+
+    with_jobs(scenario, HISTORY | {"partitions": partitions})
+
+
+def test_nearly_full_budget__refuses_a_merged_send_but_not_the_retry_of_a_send(monkeypatch):
+    async def scenario(jobs):
+        def send(task_id):
+            message = {"body": 1, "headers": task_headers(task_id), "dedup_id": "once"}
+            return jobs.setting.post("jobs/messages", message)
+
+        sent = new_task_id()
+        await send(sent)
+        await jobs.succeed(1)
+        fill_budget(monkeypatch, jobs, "memory", 95)
+        capacities = [service.capacity for service in jobs.setting.services]
+        await until(lambda: all(capacity.has_tight_records() for capacity in capacities))
+        assert (await send(new_task_id()))[1].get("code") == "results_full"
+        assert (await send(sent))[1]["duplicate"]
+
+    with_jobs(scenario)

@@ -15,7 +15,7 @@ from dss.server.core.queues.records import DEAD, WORKER_LOST_REASON
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.task_records import RETENTION_MS_MIN
 from dss.server.core.queues.task_selection import Selection, select_step
-from dss.server.core.queues.task_tables import TOMBSTONE_MS
+from dss.server.core.queues.task_tables import LINGER_MS, TOMBSTONE_MS
 
 SETTINGS = [{}, {"fair": True}, {"ordered": True}, {"history_ms": 2 * DAY_MS}]
 every_queue = pytest.mark.parametrize("settings", SETTINGS, ids=str)
@@ -286,6 +286,39 @@ def test_full_budget__stores_the_outcome_and_says_that_the_result_is_missing():
     assert not bench.find("b").record.is_result_refused
 
 
+@pytest.mark.parametrize("kind", [WORKER, "worker 0 ping"])
+def test_merged_sends_with_a_full_budget__add_only_records_that_can_be_trimmed(kind):
+    bench = TaskBench()
+    bench.put("a", dedup_id="once")
+    bench.ack(bench.lease(), b"1")
+    bench.do(c.RefuseResults(True))
+    bench.put("a", "a", "b", kind=kind, dedup_id="once")
+    assert bench.find("b").record.result == b"1"
+    bench.do(c.TrimRecords(optional=9))
+    assert (bench.machine.record_totals.records, bench.find("a").record.result) == (1, b"1")
+
+
+@pytest.mark.parametrize("kind", ["worker 0 resize", "worker 1000 resize"])
+@pytest.mark.parametrize("again", ["repeated id", "redrive"])
+def test_result_that_outlasts_its_kind__does_not_return_after_a_later_run(kind, again):
+    bench = TaskBench()
+    bench.put("a", kind=kind)
+    if again == "redrive":
+        bench.do(c.RejectWithResults("jobs", bench.lease(), results=(c.TaskResult(b"1", DAY_MS),)))
+        bench.do(c.Redrive("jobs"))
+    else:
+        bench.ack(bench.lease(), b"1")
+        bench.put("a", kind=kind)
+    bench.machine = restored(bench.machine)
+    bench.wait(1)
+    bench.do(c.Purge("jobs"))
+    bench.do(c.TrimRecords(optional=9))
+    bench.wait(DAY_MS - 2)
+    assert bench.find("a").outcome == endings.DELETED
+    bench.wait(1)
+    assert (bench.find("a"), bench.machine.record_totals) == (None, record_store.RecordTotals())
+
+
 def test_deleted_queue__loses_its_records():
     bench = TaskBench()
     bench.put(*"abcd", kind=DJANGO)
@@ -381,6 +414,27 @@ def test_late_ack__counts_while_the_message_has_not_been_delivered_again(fate, i
     assert not bench.machine.messages_held
 
 
+@pytest.mark.parametrize("history_ms", [None, 9 * DAY_MS])
+@pytest.mark.parametrize("is_late_ack", [False, True])
+def test_moved_message_in_a_history__keeps_its_outcome_after_its_record(is_late_ack, history_ms):
+    bench = TaskBench(dead_letter_queue="failed", max_deliveries=1, history_ms=history_ms)
+    bench.do(c.Configure("failed", 2, 2, c.QueueSettings(history_ms=9 * DAY_MS)))
+    sequence = bench.put("a")
+    deliveries = bench.lease()
+    bench.start(deliveries)
+    bench.wait(1_000)
+    if is_late_ack:
+        bench.ack(deliveries, b"1")
+    else:
+        bench.do(c.Ack("failed", bench.lease(queue="failed"), ending=Ending(SUCCEEDED)))
+    outcome = SUCCEEDED if is_late_ack else FAILED
+    assert bench.find("a").outcome == outcome
+    bench.wait(DAY_MS)
+    is_forgotten = is_late_ack and history_ms is None
+    for found in (bench.find("a"), bench.find(sequence)):
+        assert (found and found.outcome) == (None if is_forgotten else outcome)
+
+
 @pytest.mark.parametrize("since", ["leased", "released", "redriven"])
 def test_late_ack__is_stale_after_another_delivery_or_a_redrive(since):
     bench = TaskBench(max_deliveries=1 if since == "redriven" else 5)
@@ -451,6 +505,19 @@ def test_stalled_worker__replaces_the_lost_error_with_the_real_outcome(succeeds)
     assert bench.machine.dead("jobs") == (not succeeds)
 
 
+@pytest.mark.parametrize("outcome", [SUCCEEDED, endings.INTERRUPTED])
+def test_marked_lease_with_at_most_once__expires_as_lost_and_its_late_outcome_counts(outcome):
+    bench = TaskBench()
+    sequence = bench.put("a", kind=CELERY)
+    deliveries = bench.lease()
+    bench.start(deliveries, at_most_once=True)
+    bench.do(c.CancelTasks("jobs", (sequence,)))
+    bench.wait(1_000)
+    assert (bench.find("a").record.reason, bench.lease()) == (WORKER_LOST_REASON, ())
+    assert bench.machine.take_cancelled() == []
+    assert (bench.ack(deliveries, outcome=outcome), bench.find("a").outcome) == ((), outcome)
+
+
 def test_late_ack_of_a_retry__outdates_the_lost_error():
     bench = TaskBench()
     bench.put("a", kind=CELERY)
@@ -495,6 +562,7 @@ def test_tombstone__cancels_retries_until_a_minute_after_the_last_lease():
         bench.wait(duration_ms)
         bench.put("a", kind=CELERY, retry=True)
         assert bench.find("a").outcome == outcome
+    bench.wait(LINGER_MS)
     assert not bench.machine.queue("jobs").tasks.memory
 
 
@@ -513,6 +581,14 @@ def test_tombstone__does_not_cancel_the_retries_of_a_new_run(how):
             else c.SetTombstones("jobs", (task_key("a"),), True)
         )
     assert bench.find(bench.put("a", kind=CELERY, retry=True)).outcome is None
+
+
+def test_new_run__is_reported_even_if_only_another_partitions_tombstone_may_remain():
+    bench = TaskBench()
+    bench.do(c.SetTombstones("jobs", (task_key("a"),)))
+    bench.wait(TOMBSTONE_MS + 20_000)
+    bench.put("a", "b", kind=CELERY)
+    assert bench.machine.take_lifted() == [("jobs", task_key("a"))]
 
 
 @pytest.mark.parametrize("settings", [{}, {"fair": True}], ids=str)
@@ -539,6 +615,23 @@ def test_holds__stop_deliveries_until_each_has_ended_or_expired():
 
 
 # --- backups ------------------------------------------------------------------------------
+
+
+def test_backup_during_the_late_ack_of_a_moved_message__has_that_message_once():
+    bench = with_dead_letter_queue(max_deliveries=1, history_ms=DAY_MS)
+    bench.put("a")
+    deliveries = bench.lease()
+    bench.start(deliveries)
+    bench.wait(1_000)
+    began_ms = bench.do(c.MarkBackup("b", "begin", 60_000))[1].began_ms
+    bench.ack(deliveries, b"1")
+    bench.do(c.MarkBackup("b", "seal", 60_000))
+    copy = ExportedPartition(3)
+    copy.restore(bench.machine.snapshot())
+    copy.cut("b", began_ms, bench.now_ms, {"jobs": 1, "failed": 2}, 2)
+    bench.machine = restored(copy)
+    bench.machine.check_invariants()
+    assert (bench.find("a").holder, len(bench.machine.queue("jobs").history)) == ("failed", 0)
 
 
 @pytest.mark.parametrize("spills", [False, True])

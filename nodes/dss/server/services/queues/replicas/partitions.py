@@ -559,7 +559,7 @@ class Partitions:
         if partition in self.led:
             for queue in machine.take_ready():
                 self._on_ready(queue, partition)
-            if machine.awaited or machine.cancelled_later:
+            if machine.awaited or machine.cancelled_later or machine.lifted:
                 self.on_ended(machine)
         for queue, messages in machine.take_orphaned():
             self._on_orphaned(queue, partition, messages)

@@ -101,8 +101,8 @@ class Admission:
             return error.status, error.body()
         if self._capacity.has_tight_records() and isinstance(command, (Send, SendWithOptions)):
             partition = group_partition(GroupId(group))
-            is_retry = _is_duplicate(self._partitions.machines.get(partition), command)
-            has_result = not is_retry and any(map(stores_result, command.messages))
+            machine = self._partitions.machines.get(partition)
+            has_result = any(map(stores_result, command.messages)) and _adds_data(machine, command)
             if has_result and (refusal := self._records.refusal(partition)):
                 return refusal
         added = send_memory(command)
@@ -118,8 +118,7 @@ class Admission:
             tight = [r for r in tight if r.disk.free > 0 or r.node_id not in self.left_behind]
         for report, resource in product(tight, resources):
             if report.node_id in replicas and self._lacks(report, resource, command.queue, added):
-                machine = self._partitions.machines.get(partition)
-                if _is_duplicate(machine, command) and not _adds_alias(machine, command):
+                if not _adds_data(self._partitions.machines.get(partition), command):
                     return None
                 return self._refusal(report, resource, command.queue)
         return None
@@ -267,6 +266,13 @@ def _tight(reports: list[Report], added: int) -> list[Report]:
         if 2 * report.memory.used + added > report.memory.capacity
         or 2 * report.disk.used + added > report.disk.capacity
     ]
+
+
+def _adds_data(
+    machine: QueueMachine | None, command: Send | SendBodies | SendWithOptions | Restore
+) -> bool:
+    """Return False for the retry of a command that was applied. A full node still accepts that."""
+    return not _is_duplicate(machine, command) or _adds_alias(machine, command)
 
 
 def _is_duplicate(

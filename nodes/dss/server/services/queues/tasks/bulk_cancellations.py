@@ -31,7 +31,7 @@ from dss.server.services.queues.admin.peek import Peeker, PeekRequest
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.services.queues.tasks.cancellations import Cancellations
 from dss.server.services.queues.tasks.notifier import NOTIFY_S, Notifier, Rights
-from dss.server.services.queues.tasks.situations import RETRY_BY_SENDING, Situation, Situations
+from dss.server.services.queues.tasks.situations import RETRY_BY_SENDING, Situations
 
 HOLD_MS: Final = 20_000
 """How long the queue stands still if this node fails. It exceeds a step's retries."""
@@ -58,6 +58,7 @@ class Tally(msgspec.Struct):
     ended_workflows: int = 0
     not_notified: int = 0
     not_notified_reason: str | None = None
+    escaped: int = 0
 
 
 class BulkCancellation:
@@ -192,14 +193,19 @@ class BulkCancellation:
                 await self._complete(message)
         elif situation.state != TaskState.RETRIED:
             self._tally.finished += 1
-        elif not await self._has_counted_retry(situation):
-            self._tally.cancelled += 1  # A tombstone has cancelled the retry.
+        elif situation.lookup_id:
+            await self._count_retry(situation.lookup_id)
 
-    async def _has_counted_retry(self, situation: Situation) -> bool:
-        if not situation.lookup_id:
-            return True
-        stored = (await self._situations.of_task(self._entry, situation.lookup_id)).stored
-        return stored.outcome != CANCELLED or (stored.partition, stored.sequence) in self._marked
+    async def _count_retry(self, task_id: str) -> None:
+        """Count the retry that a marked task has sent, unless it is among the marked messages."""
+        newest = await self._situations.of_task(self._entry, task_id)
+        stored = newest.stored
+        if newest.state == TaskState.RETRIED:
+            self._tally.escaped += 1
+        elif (
+            stored.outcome == CANCELLED and (stored.partition, stored.sequence) not in self._marked
+        ):
+            self._tally.cancelled += 1  # A tombstone has cancelled the retry.
 
     async def _complete(self, item: PeekedItem) -> None:
         """Notify the callers of a cancelled message."""

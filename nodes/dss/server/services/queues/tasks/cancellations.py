@@ -71,6 +71,9 @@ class Cancellations:
         Args:
             leased: if False, raise Conflict instead of cancelling a task that a worker has.
             state: raise Conflict instead of cancelling an unfinished task in another state.
+
+        Raises:
+            Conflict: also if the task's retry has gone to another queue.
         """
         situation = await self._follow_retry(entry, situation)
         if situation.state in UNFINISHED and state not in (None, situation.state):
@@ -79,6 +82,12 @@ class Cancellations:
         before = situation
         if situation.state in UNFINISHED or situation.state == TaskState.RETRIED:
             situation = await self._cancel(entry, situation, wait_ms, leased)
+        if situation.state == TaskState.RETRIED:
+            raise Conflict(
+                "retry_escaped",
+                f"the task was not cancelled: it has sent a retry, which queue {entry.name!r} does "
+                "not have. Cancel the same id in the queue to which the task retries",
+            )
         # A worker notifies the callers of a task that it stops.
         if situation.outcome != CANCELLED or await self._situations.runs_again(entry, situation):
             return Cancellation(situation)
@@ -119,7 +128,7 @@ class Cancellations:
         if key is None and may_retry and self._partitions.has_task_records:
             key = task_key(situation.task_id)  # A newer worker sends the retry with a task id.
         if key is not None and leased:
-            await self._cancel_key(entry, stored.partition, key)
+            await self._cancel_key(entry, stored.partition, key, has_run=_has_run(situation))
         is_done = stored.task_key is not None and leased
         if not is_done and item is not None and item.state not in ("ended", "dead"):
             command = Cancel(entry.name, item.sequence, leased)
@@ -133,16 +142,18 @@ class Cancellations:
                 raise Conflict("leased", f"a worker has received message {situation.id}")
             await self._announce(entry.name, [DeliveryId(situation.id, 0)])
 
-    async def _cancel_key(self, entry: QueueEntry, home: int, key: bytes) -> None:
+    async def _cancel_key(self, entry: QueueEntry, home: int, key: bytes, *, has_run: bool) -> None:
         """Cancel a task in the partition of its known message, and in all where a retry may go."""
-        others = set(self._partitions.layout(entry)) - {home}
+        partitions = [home, *set(self._partitions.layout(entry)) - {home}]
         results = await asyncio.gather(
-            *(self.submit(entry.name, each, keys=[key]) for each in (home, *others))
+            *(self.submit(entry.name, each, keys=[key]) for each in partitions)
         )
-        if any(result.ended for result in results) and not any(one.leased for one in results):
-            # No attempt runs, so a tombstone could only hit the retry of a task that reuses the id.
+        # The worker of an earlier delivery may have stalled, and may still send a retry.
+        may_retry = has_run or any(result.leased for result in results)
+        if any(result.ended for result in results) and not may_retry:
+            # A tombstone could only hit the retry of a task that reuses the id.
             lift = SetTombstones(entry.name, (key,), remove=True)
-            await asyncio.gather(*(self._partitions.submit(each, lift) for each in others))
+            await asyncio.gather(*(self._partitions.submit(each, lift) for each in partitions))
 
     async def submit(
         self, queue: str, partition: int, sequences: Sequence[int] = (), keys: Sequence[bytes] = ()

@@ -140,7 +140,7 @@ class Lookups:
         """Look up a task's key or a message's number in one partition.
 
         Raises:
-            Unavailable: no leader has confirmed that the message is unknown.
+            Unavailable: no leader has confirmed that the message has ended or is unknown.
         """
         if (stored := await self._find_as_leader(queue, partition, subject)) is not None:
             return stored
@@ -148,9 +148,10 @@ class Lookups:
             with suppress(DssError):
                 if (stored := await self._find_on(node, queue, partition, subject)) is not None:
                     return stored
-        # This replica may lag, so it can show that a message exists, but not that it does not.
+        # This replica may lag. It may have missed the message's send, or a rerun or a redrive that
+        # has outdated its end. A stale unfinished state is harmless, because callers keep waiting.
         stored = await self.read(queue, partition, subject)
-        if stored is None or not stored.is_known:
+        if stored is None or stored.item is None or stored.outcome is not None:
             raise Unavailable(
                 f"the task cannot be looked up: the leader of partition {partition} is unreachable."
                 " Retry later",

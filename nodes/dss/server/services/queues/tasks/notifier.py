@@ -14,7 +14,6 @@ import msgspec
 from dss.base.errors import Conflict, DssError, Forbidden, RemoteError, Unavailable
 from dss.base.levels import TASK_RECORDS_LEVEL
 from dss.base.task_formats import (
-    REPLY_TO_HEADER,
     Notice,
     Notifications,
     celery_notifications,
@@ -48,9 +47,6 @@ class Rights(NamedTuple):
     """Takes the name of a queue."""
 
 
-ALL_RIGHTS: Final = Rights(lambda key: True, lambda queue: True)
-
-
 class Notifier:
     """Executes notifications through the cache nodes and this node's sender."""
 
@@ -67,16 +63,31 @@ class Notifier:
         if item is None or (task := item.task) is None or not task.id:
             return None
         origin, headers = item.source or queue, item.headers or {}
-        now_s = self._unix_ms() / 1_000
         if task.framework == "celery":
-            entry = self._view.queues.get(origin)
-            is_ordered = entry is not None and entry.settings.ordered
-            return celery_notifications(
-                origin, task.name, task.id, headers, item.body, now_s, is_ordered=is_ordered
-            )
+            return self._for_celery(origin, item, may_write=True)
         if task.framework == "dramatiq" or KIND_HEADER in headers:
             return None  # Its callers wait for the record.
-        return worker_notifications(origin, item.id, now_s)
+        return worker_notifications(origin, item.id, self._unix_ms() / 1_000)
+
+    def _for_celery(self, queue: str, item: PeekedItem, *, may_write: bool) -> Notifications | None:
+        if (task := item.task) is None or task.framework != "celery" or not task.id:
+            return None
+        entry = self._view.queues.get(queue)
+        return celery_notifications(
+            queue, task.name, task.id, item.headers or {}, item.body, self._unix_ms() / 1_000,
+            is_ordered=entry is not None and entry.settings.ordered, may_write=may_write,
+        )  # fmt: skip
+
+    async def notify_worker(self, queue: str, item: PeekedItem, retry_s: float) -> str | None:
+        """Do as `notify` without a caller's rights, by sending a notice to the message's queue.
+
+        A node never writes to the cache on its own authority. The message's sender has chosen the
+        key, and could otherwise overwrite results that its token does not allow.
+        """
+        if (steps := self._for_celery(queue, item, may_write=False)) is None:
+            return None
+        rights = Rights(may_write=lambda key: False, may_send=lambda name: name == queue)
+        return await self.notify(item.id, steps, rights, retry_s)
 
     async def notify(
         self, message_id: str, steps: Notifications, rights: Rights, retry_s: float = NOTIFY_S
@@ -159,7 +170,7 @@ def outdated_result_key(queue: str, item: PeekedItem | None) -> str | None:
     if item is None or (task := item.task) is None or not task.id:
         return None
     origin, headers = item.source or queue, item.headers or {}
-    if task.framework == "celery" and REPLY_TO_HEADER not in headers:
+    if task.framework == "celery":
         return celery_result_key(origin, headers, task.id)
     if task.framework == "dramatiq":
         return dramatiq_result_key(f"{origin.rpartition('/')[0]}/", task.name, task.id)

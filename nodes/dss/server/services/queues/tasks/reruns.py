@@ -5,13 +5,15 @@ from typing import Final
 
 from dss.base.errors import Conflict, RemoteError
 from dss.base.heartbeats import SNOOZED_HEADER
+from dss.base.limits import DELAY_MS_MAX
 from dss.base.task_formats import AGE_LIMIT_REASON, LARGE_VALUE_START, RERUN_HEADER
-from dss.base.task_ids import RETRY_HEADER
+from dss.base.task_ids import KIND_HEADER, RETRY_HEADER, parse_kind
 from dss.base.task_states import UNFINISHED, TaskState
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import Message, MessageWithOptions, SetTombstones
 from dss.server.core.queues.receipts import message_id
 from dss.server.core.queues.records import DEAD_HEADERS
+from dss.server.core.queues.task_records import TaskRecord
 from dss.server.services.queues.admin.items import UNREADABLE, PeekedItem
 from dss.server.services.queues.admin.management import Management
 from dss.server.services.queues.replicas.partitions import Partitions
@@ -48,7 +50,9 @@ class Reruns:
 
         Return the id of the message, and why the task's earlier result was not deleted.
         """
-        situation = await self._deciding(entry, situation)
+        newest = await self._newest(entry, situation)
+        if newest.state in UNFINISHED or (situation.state in _SUPERSEDED and newest.item):
+            situation = newest
         if situation.state in UNFINISHED:
             machine = self._partitions.machines.get(situation.stored.partition)
             if dedup_id and machine is not None and machine.remembers(entry.name, dedup_id):
@@ -58,20 +62,20 @@ class Reruns:
         if (key := situation.stored.task_key) is not None and len(entry.layout) != 1:
             # The copy lifts the tombstone of its own partition, but its retries may go to any.
             await self._partitions.execute_for(entry, SetTombstones(entry.name, (key,), True))
-        start = partial(self._start, entry.name, item, dedup_id)
+        start = partial(self._start, entry.name, item, dedup_id, newest.stored.record)
         return await self._notifier.outdating(outdated_result_key(entry.name, item), rights, start)
 
-    async def _deciding(self, entry: QueueEntry, situation: Situation) -> Situation:
-        """Return the situation that decides whether a message's task can run again."""
+    async def _newest(self, entry: QueueEntry, situation: Situation) -> Situation:
+        """Return the situation of the latest message of a message's task."""
         if situation.state in UNFINISHED or not situation.lookup_id:
             return situation
         newest = await self._situations.of_task(entry, situation.lookup_id)
         await self._attempts.add_to(entry.name, newest, situation.task_id)
-        if newest.state in UNFINISHED or (situation.state in _SUPERSEDED and newest.item):
-            return newest
-        return situation
+        return newest
 
-    async def _start(self, queue: str, item: PeekedItem, dedup_id: str | None) -> tuple[str, bool]:
+    async def _start(
+        self, queue: str, item: PeekedItem, dedup_id: str | None, outdated: TaskRecord | None
+    ) -> tuple[str, bool]:
         """Return the id of the message that runs, and False if an earlier request has sent it."""
         if _is_redriven(item):
             if not await self._management.redrive(queue, [item.id], None):
@@ -84,6 +88,11 @@ class Reruns:
         }
         if item.task is not None and item.task.framework in RETRY_BY_SENDING:
             headers[RERUN_HEADER] = str(self._partitions.unix_ms())
+        kind = parse_kind(headers.get(KIND_HEADER, ""))
+        if kind is not None and outdated is not None and outdated.ttl_ms > kind.result_ttl_ms:
+            # The copy may go to another partition. Its record must still outlast the outdated one.
+            ttl_ms = min(outdated.ttl_ms, DELAY_MS_MAX)
+            headers[KIND_HEADER] = kind._replace(result_ttl_ms=ttl_ms).header
         message = Message(item.body, item.base64, headers or None, item.key)
         copy = MessageWithOptions(message, priority=item.priority, dedup_id=dedup_id)
         [outcome] = await self._send(queue, [copy])

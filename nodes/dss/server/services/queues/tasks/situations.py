@@ -119,9 +119,20 @@ class Situations:
         return situation
 
     async def wait(
-        self, queue: str, text: str, by: IdKind | None, name: str | None, wait_ms: int
+        self,
+        queue: str,
+        text: str,
+        by: IdKind | None,
+        name: str | None,
+        wait_ms: int,
+        is_visible: Callable[[Situation], bool] | None = None,
     ) -> Situation:
-        """Do as `of`, but wait up to `wait_ms` for the task's end. `retried` is no end."""
+        """Do as `of`, but wait up to `wait_ms` for the task's end. `retried` is no end.
+
+        Args:
+            is_visible: returns False for a task that the caller may not know of. It is unknown at
+                once, because a wait would show when it ends.
+        """
         clock = asyncio.get_running_loop().time
         until_s = clock() + wait_ms / 1_000
         if wait_ms:
@@ -137,6 +148,8 @@ class Situations:
                     raise
                 await asyncio.sleep(LEADER_BACKOFF_S)  # The partition is electing a leader.
                 continue
+            if is_visible is not None and not is_visible(situation):
+                return Situation(TaskState.UNKNOWN)
             is_open = situation.state in UNFINISHED or situation.state == TaskState.RETRIED
             if not is_open or clock() >= until_s:
                 return situation
@@ -254,9 +267,6 @@ def stored_state(queue: str, stored: Stored) -> TaskState:
         if stored.outcome is None:
             return TaskState.UNKNOWN
         return TaskState(STATE_OF_OUTCOME[stored.outcome])
-    if stored.holder != queue and stored.record is not None:
-        # A late ack does not remove the message from the dead-letter queue.
-        return TaskState(STATE_OF_OUTCOME[stored.record.outcome])
     if item.state == "dead" or stored.holder != queue:
         return TaskState.FAILED
     if item.state == "ended":

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import math
 from collections import defaultdict
+from collections.abc import Iterable
 from itertools import batched
 from typing import Final
 
@@ -26,7 +27,7 @@ from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.capacity import Capacity
 from dss.server.services.queues.receive.workers import Workers
 from dss.server.services.queues.replicas.partitions import Partitions
-from dss.server.services.queues.tasks.notifier import ALL_RIGHTS, Notifier
+from dss.server.services.queues.tasks.notifier import Notifier
 from dss.server.services.queues.tasks.situations import Situations
 from dss.server.services.queues.types import as_kind
 
@@ -112,22 +113,36 @@ class Upkeep:
         if now_s < self._renewed_s + TOMBSTONE_RENEWAL_S or not self._partitions.has_table:
             return
         self._renewed_s = now_s
-        keys = defaultdict[tuple[str, int], list[bytes]](list)
         for machine in self._led():
-            for queue, record in machine.cancelling():
-                entry = self._view.queues.get(queue)
-                if entry is not None and record.task_key is not None:
-                    for partition in set(self._partitions.layout(entry)) - {machine.partition}:
-                        keys[queue, partition].append(record.task_key)
+            self._copy_tombstones(machine, machine.leased_tombstones(), remove=False)
+
+    def lift_elsewhere(self, machine: QueueMachine) -> None:
+        """Remove from all partitions the tombstones that a new run has lifted in one of them.
+
+        They would cancel the retries of that run, which may go to any partition.
+        """
+        self._copy_tombstones(machine, machine.take_lifted(), remove=True)
+
+    def _copy_tombstones(
+        self, machine: QueueMachine, tombstones: Iterable[tuple[str, bytes]], *, remove: bool
+    ) -> None:
+        """Place or remove tombstones, given as (queue, key), in the queues' other partitions."""
+        if not self._partitions.has_table:
+            return
+        keys = defaultdict[tuple[str, int], list[bytes]](list)
+        for queue, key in tombstones:
+            if (entry := self._view.queues.get(queue)) is not None:
+                for partition in set(self._partitions.layout(entry)) - {machine.partition}:
+                    keys[queue, partition].append(key)
         for (queue, partition), all_keys in keys.items():
             for some in batched(all_keys, BATCH_ITEMS_MAX, strict=False):
-                self._partitions.submit(partition, SetTombstones(queue, some))
+                self._partitions.submit(partition, SetTombstones(queue, some, remove))
 
     def complete_later(self, machine: QueueMachine) -> None:
         """Notify the callers of the tasks that a partition has cancelled after the request.
 
         Those are the retries that meet a tombstone, and the marked tasks whose workers do not stop
-        them. No request may be waiting by then, so the node does what a worker would have done.
+        them. No request may be waiting by then, so a worker must store their results.
         """
         for queue, sequence in machine.take_cancelled():
             if self._incomplete < COMPLETIONS_MAX:
@@ -149,11 +164,11 @@ class Upkeep:
 
     async def _notify(self, queue: str, partition: int, sequence: int) -> str | None:
         situation = await self._situations.of_message(queue, partition, sequence)
-        steps = self._notifier.notifications_for(queue, situation.message)
+        message = situation.message
         entry = self._view.queues.get(queue)
-        if steps is None or entry is None or await self._situations.runs_again(entry, situation):
+        if message is None or entry is None or await self._situations.runs_again(entry, situation):
             return None
-        return await self._notifier.notify(situation.id, steps, ALL_RIGHTS, COMPLETION_S)
+        return await self._notifier.notify_worker(queue, message, COMPLETION_S)
 
     @supervised
     async def _trim_histories(self) -> None:
