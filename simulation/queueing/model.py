@@ -376,6 +376,7 @@ class PartitionModel:
         expected.retried = message.retried
         expected.may_lack_retries = self._sweep_items_max < SWEEP_ITEMS_MAX
         queue.tasks.add(expected, (sequence, *message.keys))
+        queue.tasks.ended_aliases.update(message.aliases)
         self.just_finished.update([sequence, task.key] if task else [sequence])
         if message.aliases and result is not None:  # An alias also outlasts a refused result.
             tasks.keep_for(result.ttl_ms, self.unix_ms)
@@ -388,6 +389,7 @@ class PartitionModel:
         self._leave(queue, sequence, ending.outcome)
         if message.aliases:
             self.tasks.keep_for(0, self.unix_ms)
+            queue.tasks.ended_aliases.update(message.aliases)
         if queue.settings.history_ms is None:
             self.counts["ended_with_history_off"] += bool(queue.history)
             return
@@ -1048,6 +1050,10 @@ class PartitionModel:
     def _trim_records(self, command: TrimRecords, result: BulkResult) -> None:
         """Allow the records to go that the command may drop. task_checks.py checks which have."""
         for queue in self.queues.values():
+            if self.tasks.refuses_results:
+                queue.tasks.make_aliases_optional(self.unix_ms + self.tasks.retention_ms)
+            if not result.more:
+                queue.tasks.ended_aliases.clear()
             queue.tasks.allow_trim(self.unix_ms, command.optional > 0)
         self.counts["optional_trims"] += bool(command.optional and result.count)
         self.tasks.may_have_dropped = True

@@ -92,6 +92,8 @@ class QueueTasks:
         self.tombstones: dict[bytes, int] = {}
         self.outlasted: dict[TaskKind, int] = {}
         """The Unix time until which each kind has a result with a longer TTL than its own."""
+        self.ended_aliases: set[bytes] = set()
+        """The aliases of ended messages, which the next trims turn into records."""
         self._kept: list[ModelEnding] = []
 
     def add(self, ending: ModelEnding, ids: Iterable[Wanted]) -> None:
@@ -109,6 +111,16 @@ class QueueTasks:
     def forget_alias(self, key: bytes) -> None:
         if key in self.endings:
             self.endings[key] = [each for each in self.endings[key] if each.key == key]
+
+    def make_aliases_optional(self, until_ms: int) -> None:
+        """Apply the rule of a full budget to `ended_aliases`."""
+        for key in sorted(self.ended_aliases):
+            for position, ending in enumerate(self.endings[key]):
+                if ending.key != key:
+                    alias = msgspec.structs.replace(ending, is_optional=True)
+                    alias.kept_until_ms = min(alias.kept_until_ms, until_ms)
+                    self.endings[key][position] = alias
+                    self._kept.append(alias)
 
     def allow_trim(self, now_ms: int, drops_optional: bool) -> None:
         for ending in self._kept:

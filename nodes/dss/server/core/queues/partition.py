@@ -401,6 +401,9 @@ class Partition:
         clock = self.unix_clock
         is_letter = index is queue.dead
         unix_ms = clock.unix_ms(ended_ms, sequences[0]) if is_letter else clock.unix_ms(ended_ms)
+        if origin is not queue:  # It may have been empty.
+            self._allocate(origin)
+            self._in_use[origin.name] = origin
         self._history_of(origin).keep(index, span, ending, unix_ms, clock)
         self.effort += ROW_EFFORT + len(sequences)
 
