@@ -43,7 +43,7 @@ class Site:
     client: Any
     task: Any
     results: deque[tuple[str, str]] = field(default_factory=deque)
-    """The (work id, message id) of each task whose result has not been read."""
+    """The (work id, task id) of each task whose result has not been read."""
     celery_results: deque[str] = field(default_factory=deque)
 
     def name(self, workload: str) -> str:
@@ -142,15 +142,15 @@ async def lease_limited_messages(actor: Actor) -> None:
 async def _send_task(actor: Actor, **options: Any) -> tuple[str, str]:
     work, due_s = next(_work_ids), time.monotonic() + options.get("delay", 0)
     task = actor.site.task.with_options(dedup_id=work, **options)
-    message_id = await resolve(task.send(actor.name, work))
+    task_id = await resolve(task.send(actor.name, work))
     record(actor.name, "accepted", work, due_s=due_s)
-    return work, message_id
+    return work, task_id
 
 
 async def send_task(actor: Actor) -> None:
-    work, message_id = await _send_task(actor)
+    work, task_id = await _send_task(actor)
     record(actor.site.name("results"), "accepted", work, due_s=time.monotonic())
-    actor.site.results.append((work, message_id))
+    actor.site.results.append((work, task_id))
 
 
 async def send_delayed_task(actor: Actor) -> None:
@@ -159,8 +159,8 @@ async def send_delayed_task(actor: Actor) -> None:
 
 async def read_results(actor: Actor) -> None:
     pending = actor.site.results
-    for work, message_id in pending.copy():
-        actor.expect(await resolve(actor.site.task.result(message_id, wait=WAIT_S)), work)
+    for work, task_id in pending.copy():
+        actor.expect(await resolve(actor.site.task.result(task_id, wait=WAIT_S)), work)
         record(actor.name, "ran", work)
         pending.popleft()
 
@@ -237,9 +237,9 @@ WORKLOADS = {
     "messages": Workload(send_message, 0.2, QUEUE, idempotent=False, in_throughput=True),
     "consumer": Workload(receive_messages, 0.3, QUEUE, waits_for_work=True),
     "limited": Workload(lease_limited_messages, 0.2, QUEUE, waits_for_work=True),
-    "tasks": Workload(send_task, 1, QUEUE + CACHE),
-    "results": Workload(read_results, 0.3, QUEUE + CACHE, waits_for_work=True),
-    "delays": Workload(send_delayed_task, 1, QUEUE + CACHE),
+    "tasks": Workload(send_task, 1, QUEUE),
+    "results": Workload(read_results, 0.3, QUEUE, waits_for_work=True),
+    "delays": Workload(send_delayed_task, 1, QUEUE),
     "schedule": Workload(None, 1, QUEUE + CACHE, ("asyncio",)),
     "celery": Workload(start_chain_or_chord, 1, QUEUE + CACHE, BLOCKING),
     "celery-results": Workload(
