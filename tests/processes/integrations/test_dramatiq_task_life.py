@@ -216,8 +216,8 @@ def test_rerun__starts_without_the_earlier_result_retries_and_age(site):
     for name, message in (("too_old", too_old), ("good", good)):
         wait_until("it has ended", lambda m=message: site.queue.status(m.message_id).is_final, 30)
         site.steps[name] = "again"
-        message_id = site.queue.rerun(message.message_id)
-        site.expect(message, id=message_id, attempts=1, progress={"step": "again"})
+        assert site.queue.rerun(message.message_id) == message.message_id
+        site.expect(message, task_id=message.message_id, attempts=1, progress={"step": "again"})
         with pytest.raises(ResultTimeout):
             site.result(message, 0)
         site.steps[name] = "return"
@@ -264,8 +264,7 @@ def test_redrive__outdates_the_stored_failure(site, monkeypatch, is_sender):
     # This process is also the worker, which has recorded the retry.
     site.broker._tracker._tasks.clear()
     if is_sender:
-        *_, first = site.queue.history(id=message.message_id)
-        site.broker._tracker.record(message.message_id, site.queue.name, first.id)
+        site.broker._tracker.record(message.message_id, site.queue.name)
     site.steps["task"] = "again"
     assert site.queue.redrive() == 1
     with pytest.raises(ResultTimeout):
