@@ -300,7 +300,11 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         fresh._load(data, self.records)
         # Break the reference cycle, so that the replaced state is freed without a collection.
         fresh._handlers = {}
-        return partial(swap_state, self, fresh, _REPLACED)
+        return partial(self._install, fresh)
+
+    def _install(self, fresh: QueueMachine) -> None:
+        swap_state(self, fresh, _REPLACED)
+        task_snapshots.finish_loading(self.records, replaced=fresh.records)
 
     def _load(self, data: SnapshotData, replaced: RecordStore) -> None:
         """Load a snapshot into this machine, which must be empty. Share memory with `replaced`."""
@@ -508,7 +512,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     def copy_bytes(self) -> int:
         """The estimated extra memory that saving or installing a snapshot needs."""
         # The copy's rows are compressed. Its keys, failures and dedup ids are not.
-        # It shares the index of the ended records.
+        # It needs no second index of the ended records (`task_snapshots.load_records`).
         rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
         tasks = self._totals.tasks + self.history_totals.tasks + self.pinned_totals.tasks
         saved = rows * (sizes.ROW_BYTES - sizes.SNAPSHOT_ROW_BYTES)

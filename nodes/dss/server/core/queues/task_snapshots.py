@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import batched, chain
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -20,6 +21,7 @@ from dss.server.core.queues.task_records import decode_head
 from dss.server.core.queues.task_tables import TaskTables
 
 _CHUNK_ITEMS: Final = 2_000
+_parts: Final = attrgetter("pages", "kept", "fingerprints", "owners", "offsets")
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_pairs: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int]]).decode
 _decode_ended: Final = msgspec.msgpack.Decoder(list[tuple[int, tuple[bytes, int]]]).decode
@@ -79,7 +81,7 @@ def pieces(records: RecordStore, queues: Iterable[Queue]) -> Iterator[bytes]:
         yield array_header(6) + b"".join(map(_encode, head)) + array_header(len(series.groups))
         for group in series.groups:
             yield array_header(7) + _encode(group.dropped) + _encode(group.low)
-            for data in (group.pages, group.kept, group.fingerprints, group.owners, group.offsets):
+            for data in _parts(group):
                 yield b"\xc6" + len(data).to_bytes(4)  # The header of a byte string.
                 yield data
     with_tables = [queue for queue in queues if queue.tasks.memory]
@@ -95,23 +97,39 @@ def pieces(records: RecordStore, queues: Iterable[Queue]) -> Iterator[bytes]:
 def load_records(saved: TasksState, spilled: int, current: RecordStore) -> RecordStore:
     """Build the records of a snapshot.
 
-    They share all equal fingerprints with `current`, which may change meanwhile. A replica that has
-    fallen behind therefore needs no memory for a second copy.
+    No budget has memory for a second index. The groups therefore share all equal parts with
+    `current`, which may change meanwhile. To make up for its other parts, as many bytes stay in the
+    snapshot until `finish_loading`.
     """
     known = _groups_by_last_page(current)
+    groups = [[_group(group, known) for group in state.groups] for state in saved.series]
+    shared_bytes = sum([_own_bytes(group) for group in chain.from_iterable(groups)])
+    obsolete_bytes = sum([group.size for group in known.values()]) - shared_bytes
     records = RecordStore()
     records.newest = saved.newest
     records.refuses_results = saved.refuses_results
-    for state in saved.series:
+    for state, series_groups in zip(saved.series, groups, strict=True):
         series = records.series(state.queue, state.retention_class)
         series.highs = state.highs
-        for group in state.groups:
-            series.load_group(_group(group, known))
+        for group in series_groups:
+            series.load_group(group if obsolete_bytes > 0 else _copied(group))
+            obsolete_bytes -= group.size - _own_bytes(group)
         kept_bytes = sum([decode_head(encoded).payload_bytes for encoded in state.open])
         series.append(state.open, kept_bytes, state.opened_at_ms)
         for sequence in filter(spilled.__lt__, series.kept_payloads()):
             records.keep(sequence)
     return records
+
+
+def finish_loading(records: RecordStore, replaced: RecordStore) -> None:
+    """Free the index of `replaced`, and then copy the parts of `records` that are still views.
+
+    This copies much only if many records have expired while the replica was behind.
+    """
+    for _, _, series in replaced.in_order():
+        series.groups = []
+    for _, _, series in records.in_order():
+        series.groups = list(map(_copied, series.groups))
 
 
 def _groups_by_last_page(records: RecordStore) -> dict[bytes, PageGroup]:
@@ -127,12 +145,20 @@ def _groups_by_last_page(records: RecordStore) -> dict[bytes, PageGroup]:
 
 
 def _group(saved: GroupState, known: Mapping[bytes, PageGroup]) -> PageGroup:
+    """Return a group whose parts are those of a known group, or else views of the snapshot."""
     old = known.get(bytes(saved.pages[-PAGE_ROW_BYTES:]), PageGroup())
-    parts = []
-    for field in ("pages", "kept", "fingerprints", "owners", "offsets"):
-        data = bytes(getattr(saved, field))
-        parts.append(getattr(old, field) if getattr(old, field) == data else data)
+    pairs = zip(_parts(old), _parts(saved), strict=True)
+    parts = [part if part == bytes(view) else view for part, view in pairs]
     return PageGroup(saved.dropped, saved.low, *parts)
+
+
+def _own_bytes(group: PageGroup) -> int:
+    """Return the size of those parts of a group that are no views."""
+    return sum([len(part) for part in _parts(group) if isinstance(part, bytes)])
+
+
+def _copied(group: PageGroup) -> PageGroup:
+    return PageGroup(group.dropped, group.low, *map(bytes, _parts(group)))
 
 
 def load_tables(tables: TaskTables, saved: TablesState) -> None:

@@ -1,7 +1,10 @@
 """The memory of waiting tasks and of ended records, and how many of them fit into a node."""
 
+import tracemalloc
+
 import pytest
 from machine_bench import spill
+from msgspec.structs import astuple
 from task_bench import DAY_MS, DJANGO, task
 
 from dss.base.levels import TASK_RECORDS_LEVEL
@@ -11,6 +14,7 @@ from dss.server.common.internal_limits import PAYLOAD_BUFFER_DIVISOR
 from dss.server.core.queues import commands as c
 from dss.server.core.queues.endings import SUCCEEDED, Ending
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.page_groups import GROUP_FINGERPRINTS
 from dss.server.core.queues.receipts import SECRET_MIN
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.task_lookup import Unread, look_up
@@ -99,6 +103,25 @@ def test_installed_snapshot__shares_the_fingerprints_that_the_replica_has(machin
     assert series.groups[0].fingerprints is group.fingerprints
     lookups = [look_up(machine, "q", task_key(new_task_id()), 0) for _ in range(1_000)]
     assert sum(isinstance(found, Unread) for found in lookups) < 10
+
+
+def test_snapshot_replaces_all_records__the_replica_never_holds_both_indexes(machine):
+    leader = QueueMachine(0)
+    leader.restore(machine.snapshot())
+    finish(leader, 8 * GROUP_FINGERPRINTS)
+    snapshot = leader.snapshot()
+    finish(machine, 8 * GROUP_FINGERPRINTS)
+    replica, outdated = QueueMachine(0), machine.snapshot()
+    with traced_allocations() as allocated:
+        replica.restore(outdated)
+        before = allocated()
+        tracemalloc.reset_peak()
+        replica.restore(snapshot)
+        _, peak = tracemalloc.get_traced_memory()
+    assert peak - before < leader.record_totals.memory / 2
+    [series] = replica.records.queues["q"].values()
+    assert {type(part) for group in series.groups for part in astuple(group)} == {int, bytes}
+    assert replica.snapshot() == snapshot
 
 
 @pytest.mark.parametrize("fate", ["waiting", "leased", "retried", "dead"])
