@@ -627,6 +627,17 @@ def definition_made_ordered(log: Log) -> None:
     log.forward("change_queue", name="jobs", **change)
 
 
+@case("metadata", since=7, levels_behind=1)
+def fewer_partitions_across_an_upgrade(log: Log) -> None:
+    log.do("register_node", node_id="queue-1", role="queue", incarnation="disk-1")
+    log.do("set_table", expected_version=0, partitions=[{"replicas": [("queue-1", "disk-1")]}] * 2)
+    for name in ("before", "after"):
+        version = log.do("put_queue", name=name, settings={"partitions": 2})["version"]
+        change = {"settings": {"partitions": 1}, "named": ["partitions"]}
+        log.do("change_queue", name=name, checked_version=version, **change)
+        log.upgrade()
+
+
 @case("metadata", levels_behind=ALL_LEVELS)
 def definitions_through_every_level(log: Log) -> None:
     register_partition(log)

@@ -49,8 +49,11 @@ def _newest(listed: QueueEntry | None, seen: list[Sighting], partitions: int) ->
         if listed.version >= entry.version:
             return listed
         if listed.settings.partitions == entry.settings.partitions:
-            return replace(entry, layout=listed.layout)
+            return replace(entry, layout=listed.layout, former_partitions=listed.former_partitions)
     use = dict(sorted((partition, (copy.is_home, copy.sent)) for partition, copy in seen))
     rotated = [(entry.incarnation + offset) % partitions for offset in range(partitions)]
     ranked = sorted(rotated, key=lambda each: use.get(each, (False, 0)), reverse=True)
-    return replace(entry, layout=tuple(sorted(ranked[: entry.settings.partitions or 0])))
+    layout = tuple(sorted(ranked[: entry.settings.partitions or 0]))
+    used = [partition for partition, (_, sent) in use.items() if sent]
+    former = tuple(partition for partition in used if layout and partition not in layout)
+    return replace(entry, layout=layout, former_partitions=former)

@@ -76,6 +76,8 @@ class QueueEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     An older release would ignore this field and misroute messages. The field is therefore set only
     together with `settings.partitions`, which an older release refuses to decode.
     """
+    former_partitions: tuple[int, ...] = ()
+    """The partitions that have left `layout` since feature level 8. They keep their records."""
 
 
 class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):

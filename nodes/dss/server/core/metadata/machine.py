@@ -14,7 +14,13 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL, ENFORCED_LEVEL, INSTALLATION_LEVEL, KEY_CONTROL_LEVEL
+from dss.base.levels import (
+    BASE_LEVEL,
+    ENFORCED_LEVEL,
+    INSTALLATION_LEVEL,
+    KEY_CONTROL_LEVEL,
+    TASK_RECORDS_LEVEL,
+)
 from dss.base.limits import QUEUES_MAX
 from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake, check_snapshot_level
 from dss.server.core.metadata.commands import (
@@ -371,11 +377,15 @@ class MetaMachine:
             if refusal := self._check_settings(command.name, settings):
                 return refusal
             layout = queue.layout
+            former = queue.former_partitions
             if settings.partitions and settings.partitions != queue.settings.partitions:
                 queues = self.queues.values()
                 layout = resize_layout(layout, settings.partitions, self.table, queues)
+                if self.level >= TASK_RECORDS_LEVEL:
+                    used = {*former, *(queue.layout or range(len(self.table)))}
+                    former = tuple(sorted(used.difference(layout)))
             version = self._bump_version()
-            queue = QueueEntry(queue.name, queue.incarnation, version, settings, layout)
+            queue = QueueEntry(queue.name, queue.incarnation, version, settings, layout, former)
             self.queues[command.name] = queue
         return 200, {"version": self.version, "queue": queue, "created": False}
 
@@ -423,7 +433,7 @@ class MetaMachine:
         if queue.settings.is_enforced:
             # Otherwise a worker could create the queue with other settings before the controller.
             self.queues[queue.name] = msgspec.structs.replace(
-                queue, incarnation=version, version=version
+                queue, incarnation=version, version=version, former_partitions=()
             )
         return 200, {"version": version, "queue": queue}
 

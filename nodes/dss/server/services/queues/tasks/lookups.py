@@ -113,10 +113,12 @@ class Lookups:
     async def by_key(self, entry: QueueEntry, key: bytes) -> Stored:
         """Return the message or record that determines the state of a task."""
         layout = self._partitions.layout(entry)
+        if entry.former_partitions:
+            # Any of them may have the latest record of an id that has repeated.
+            layout = (*layout, *entry.former_partitions)
         found = await self._find_in(entry.name, layout, key)
         if not any(stored.is_known for stored in found) and len(layout) < self._partitions.count:
-            # A message stays in its partition when it moves to another queue, and so does a record
-            # when its queue's partitions change.
+            # A message stays in its partition when it moves to another queue.
             leaders = self._partitions.leaders()
             responses, _ = await LOCATE.call_each(self._transport, leaders, (entry.name, key))
             others = set(self._locate(entry.name, key)).union(*responses.values())

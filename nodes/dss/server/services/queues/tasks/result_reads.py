@@ -68,6 +68,8 @@ class ResultReads:
             found = self._look_up(read)
             if found is not None and found.outcome is None:
                 return self._wait(read, found)
+        if entry.former_partitions:
+            return False  # One of those may have a later record.
         if partition not in self._unconfirmed:
             self._unconfirmed[partition] = []
             self._tasks.spawn(self._confirm(partition))
