@@ -80,7 +80,9 @@ def run_task(guarded, tmp_path):
         command = [sys.executable, "-m", "dss.cli.main", "worker", "dss.django_tasks"]
         with subprocess.Popen(command, **options(*worker)) as working:
             try:
-                errors = ["ValueError", "ValueError"]
+                # A message of 0.4.0 does not show the nodes that they should keep its retries.
+                keeps_retries = producer[0] == CURRENT or worker[0] != CURRENT
+                errors = ["ValueError"] * (2 if keeps_retries else 1)
                 expected = ["[7]", "2", *errors] if amount == 7 else ["[8]", "1", "16"]
                 assert output(reader, READ, result_id).split() == expected
             finally:

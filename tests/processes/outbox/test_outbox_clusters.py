@@ -54,7 +54,8 @@ def test_narrow_token__relays_without_an_election_and_keeps_forbidden_rows(url, 
         forbidden = await sender.commit(task.with_options(queue="hr/tasks"), "forbidden")
         await sender.commit(task, "allowed")
         await until(lambda: ran == ["allowed"])
-        assert (await task.status(forbidden)).reason == "outbox"
+        for lookup in (task, task.with_options(queue="hr/tasks")):
+            assert (await lookup.status(forbidden)).reason == "outbox"
         async with sender.transaction() as session:
             calls = [task.with_options(queue=f"hr/{n}").prepare(n) for n in range(1_200)]
             await sender.send_many(session, [*calls, task.prepare("behind them")])

@@ -112,15 +112,23 @@ def test_sdk__works_with_the_documented_actions_and_is_never_denied(guarded):
     run(main())
 
 
-def test_worker_that_may_not_store_results__stops_before_it_runs_a_task(guarded):
+def test_worker_without_cache_rights__stores_a_result_that_it_may_not_read(guarded):
     async def main():
         async with connect(guarded.endpoints(), token=secret_of("app")) as client:
             worker = Worker(client, queue="app/with-results")
-            await worker.task("stop", result_ttl=60)(worker.stop).send()
-            with pytest.raises(Forbidden, match=r"cache\.write on dss/results/app/with-results/"):
-                await worker.run(signals=False)
-            (message,) = await client.queue(worker.queue).receive(wait=30)
-            assert message.deliveries == 1
+
+            @worker.task("stop", result_ttl=60)
+            async def stop():
+                worker.stop()
+                return 42
+
+            task_id = await stop.send()
+            await worker.run(signals=False)
+            with pytest.raises(Forbidden, match=r"cache\.read on 'dss/results/app/with-results/"):
+                await stop.result(task_id, wait=30)
+        async with connect(guarded.endpoints(), token=secret_of("ops")) as client:
+            worker.client = client
+            assert await stop.result(task_id, wait=30) == 42
 
     run(main())
 

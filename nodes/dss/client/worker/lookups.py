@@ -223,7 +223,7 @@ class Lookup:
             try:
                 async with asyncio.timeout(NODES_S):
                     seen = await self._in_queues()
-            except (TimeoutError, Indeterminate, *RETRYABLE):
+            except (TimeoutError, Indeterminate, Forbidden, *RETRYABLE):
                 if pending := await self._pending_row():
                     return pending
                 seen = await self._in_queues()
@@ -266,7 +266,7 @@ class Lookup:
         return None
 
     async def _pending_row(self) -> _Sighting | None:
-        """Return the task's row if that shows its state, for use while the nodes are down."""
+        """Return the task's row if that shows its state, for use if the nodes do not."""
         with suppress(DssError):
             if (found := await self._row()) and found[1].state == PENDING:
                 return self._of_row(*found)
@@ -278,7 +278,12 @@ class Lookup:
             return None
         outbox, row = found
         # The row may have been relayed meanwhile, or to the queue of a `with_options`.
-        seen = await self._in_queue(row.queue, self._id, op)
+        try:
+            seen = await self._in_queue(row.queue, self._id, op)
+        except Forbidden:
+            if row.state != PENDING:
+                raise
+            return self._of_row(outbox, row)  # It waits for a relay that may use its queue.
         if seen.response["state"] != TaskState.UNKNOWN:
             return seen
         if row.message_id is None:
