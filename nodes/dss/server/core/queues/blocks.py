@@ -189,9 +189,10 @@ class Block:
 
     def set(self, number: int, position: int, value: int) -> None:
         """Set one value of column `number`. Free the column if all its values are then 0."""
+        column = (self._columns if self._columns and not self._packed else self._edit())[number]
         if value:
-            self._allocated(number)[position] = value
-        elif (column := self._edit()[number]) and column[position]:
+            (column or self._allocated(number))[position] = value
+        elif column and column[position]:
             column[position] = 0
             if not column[-1] and column.tobytes() == bytes(len(column) * column.itemsize):
                 self.columns[number] = _ABSENT

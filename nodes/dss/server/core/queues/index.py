@@ -433,6 +433,20 @@ class MessageIndex:
             self.fair.change(record.key, record.sequence, span.block.states[span.start], code)
         self._set_states(span, code, record.due_ms)
 
+    def extend_lease(self, row: Span, until_ms: int, kind: int) -> None:
+        """Set the end and the kind of one row's lease."""
+        block, position = row.block, row.start
+        columns = block.columns
+        block.set(DUE, position, until_ms)
+        block.set(LEASE_KIND, position, kind)
+        if columns[LATE_RECEIPT]:  # It belongs to an earlier delivery.
+            block.set(LATE_RECEIPT, position, 0)
+        sequence = columns[SEQUENCE][position]
+        if self.fair is not None:
+            self.fair.change(row.values(KEY)[0], sequence, LEASED, LEASED)
+        if until_ms and self._timers is not None:
+            self._timers.log.watch(block, self._queue, (until_ms, sequence))
+
     def set_column(self, sequence: int, column: int, value: int) -> None:
         """Set a value of a row that `update` does not store."""
         span = self.row(sequence)

@@ -39,6 +39,7 @@ RESTORED: Final = 16
 """Added to the class of restored records, which are older than those before them in the log."""
 
 _NO_KIND: Final = TaskKind("", 0, "")  # type: ignore[arg-type]
+_MAY_KEEP_PAYLOAD: Final = ("celery", "django")
 _ZEROS: Final = repeat(0)
 _COLUMNS: Final = (
     blocks.SEQUENCE, blocks.TASK_HIGH, blocks.TASK_LOW, blocks.KIND, blocks.TRIES, blocks.UNCOUNTED,
@@ -300,7 +301,7 @@ class RecordStore:
                     # All records of a kind stay equally long, or an outdated one could outlive the
                     # one that has replaced it.
                     ttl_ms = ttl_ms if ttl_ms > result_ttl_ms else result_ttl_ms
-            elif framework != "worker" and self._keeps_payload(framework, outcome, ttl_ms):
+            elif framework in _MAY_KEEP_PAYLOAD and self._keeps_payload(framework, outcome, ttl_ms):
                 payload_bytes = _payload_bytes(span, position)
                 self.keep(sequence)
             if ttl_ms != batch_ttl_ms or not batch:

@@ -12,7 +12,7 @@ From feature level 8, a row remembers the receipt of an expired lease until its 
 ack that states an outcome is accepted until then, because its consumer may only have stalled.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -32,8 +32,10 @@ from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues.blocks import (
+    KIND,
     LATE_RECEIPT,
     LEASE_KIND,
+    OUTCOME,
     RECEIPT,
     SEQUENCE,
     STARTED_AT,
@@ -312,25 +314,36 @@ class Settlements(DeadLetters):
             record.started_at_ms = self.unix_clock.unix_ms(self._log_ms)
             queue.messages.set_column(record.sequence, STARTED_AT, record.started_at_ms)
 
+    def _leased_rows(
+        self, queue: Queue, deliveries: tuple[Delivery, ...]
+    ) -> tuple[dict[int, Span], tuple[int, ...]]:
+        """Look up the leased messages for (sequence number, receipt number) pairs.
+
+        Return the messages' rows by their positions in `deliveries`, and the positions of the stale
+        pairs. A pair is stale if it matches no current lease, or if the same pair appears earlier.
+        """
+        rows: dict[int, Span] = {}
+        found: set[int] = set()
+        stale = []
+        for position, (sequence, number) in enumerate(deliveries):
+            row = None if sequence in found else _leased_span(queue, sequence, [number])
+            if row is None:
+                stale.append(position)
+            else:
+                found.add(sequence)
+                rows[position] = row
+        self.effort += ROW_EFFORT * len(deliveries)
+        return rows, tuple(stale)
+
     def _leased_records(
         self, queue: Queue, deliveries: tuple[Delivery, ...]
     ) -> tuple[list[Record], tuple[int, ...]]:
-        """Look up the leased messages for (sequence number, receipt number) pairs.
-
-        Return the messages' records, and the positions in `deliveries` of the stale pairs. A pair
-        is stale if it matches no current lease, or if the same pair appears earlier in the list.
-        """
-        leased: dict[int, Record] = {}
-        stale = []
-        for position, (sequence, number) in enumerate(deliveries):
-            record = None if sequence in leased else queue.messages.get(sequence)
-            if record is None or record.state != LEASED or record.receipt_number != number:
-                stale.append(position)
-            else:
-                record.late_receipt = 0  # It belongs to an earlier delivery.
-                leased[sequence] = record
-        self.effort += ROW_EFFORT * len(deliveries)
-        return list(leased.values()), tuple(stale)
+        """Do as `_leased_rows`, but return records, which stay valid when rows are removed."""
+        rows, stale = self._leased_rows(queue, deliveries)
+        records = [queue.messages.record(row.block, row.start) for row in rows.values()]
+        for record in records:
+            record.late_receipt = 0  # It belongs to an earlier delivery.
+        return records, stale
 
     def _refund(self, queue: Queue, leased: list[Record]) -> None:
         """Return the tokens of leases that are about to end without a start."""
@@ -417,40 +430,45 @@ class Settlements(DeadLetters):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        leased, stale = self._leased_records(queue, command.deliveries)
-        for record in leased:
-            self._extend_lease(queue, record, command, started=command.started)
+        rows, stale = self._leased_rows(queue, command.deliveries)
+        self._extend_leases(queue, rows.values(), command, started=command.started)
         return 200, Settled(stale)
 
-    def _extend_lease(
-        self, queue: Queue, record: Record, command: Extend, *, started: bool
+    def _extend_leases(
+        self, queue: Queue, rows: Iterable[Span], command: Extend, *, started: bool
     ) -> None:
-        draining = command.draining and self.level >= KEY_CONTROL_LEVEL
-        record.due_ms = self._log_ms + command.visibility_ms
-        if (started or draining) and record.lease_kind == PROVISIONAL:
-            self._record_start(queue, record)
-            record.lease_kind = FINAL_DELIVERY if command.final_delivery else COUNTED
-        if draining:
-            record.lease_kind |= DRAINING
+        """Extend leases in place. Most tasks report their start, so this builds no `Record`."""
+        flags = DRAINING if command.draining and self.level >= KEY_CONTROL_LEVEL else 0
+        started = started or bool(flags)
         if isinstance(command, Start) and command.at_most_once:
-            record.lease_kind |= AT_MOST_ONCE
-        queue.messages.update(record)
+            flags |= AT_MOST_ONCE
+        for row in rows:
+            columns = row.block.columns
+            kind = columns[LEASE_KIND][row.start] if columns[LEASE_KIND] else COUNTED
+            if started and kind == PROVISIONAL:
+                kind = FINAL_DELIVERY if command.final_delivery else COUNTED
+                if queue.settings.history_ms or (columns[KIND] and columns[KIND][row.start]):
+                    row.block.set(STARTED_AT, row.start, self.unix_clock.unix_ms(self._log_ms))
+            queue.messages.extend_lease(row, self._log_ms + command.visibility_ms, kind | flags)
 
     def _start(self, command: Start) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        leased, stale = self._leased_records(queue, command.deliveries)
-        current = sorted(set(range(len(command.deliveries))).difference(stale))
+        rows, stale = self._leased_rows(queue, command.deliveries)
         cancelled = []
-        for position, record in zip(current, leased, strict=True):
-            if command.before_start and record.outcome == CANCELLED:
+        for position, row in rows.items() if command.before_start else ():
+            if (outcomes := row.block.columns[OUTCOME]) and outcomes[row.start] == CANCELLED:
+                cancelled.append(position)
+        for position in cancelled:
+            del rows[position]
+        self._extend_leases(queue, rows.values(), command, started=True)
+        if cancelled:  # This comes last, because it removes rows.
+            deliveries = tuple([command.deliveries[position] for position in cancelled])
+            for record in self._leased_records(queue, deliveries)[0]:
                 self._refund(queue, [record])
                 record.discount_tries(1)
                 self._redeliver(queue, record, 0)
-                cancelled.append(position)
-            else:
-                self._extend_lease(queue, record, command, started=True)
         return 200, Started(tuple(sorted([*stale, *cancelled])), tuple(cancelled))
 
     def _promote(self, command: Promote) -> Result:
