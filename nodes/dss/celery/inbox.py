@@ -18,7 +18,8 @@ takes long, the waiting messages are released to other workers, and receiving pa
 While every consumer has a receive pending, acknowledgements wait for the next receive. They
 then travel in one request, which shares a log write with that receive. While each slot of the
 pool has its next task queued, they wait until they free half of the prefetch limit, so that a busy
-worker needs fewer receives. Both waits end after LINGER_S.
+worker needs fewer receives. A task without `acks_late` also leaves its acknowledgement to the start
+of the next one, if that is waiting. All these waits end after LINGER_S.
 
 Celery acknowledges a task without `acks_late` when it starts. That only frees the task's place in
 the prefetch window. The task starts with `at_most_once`, and keeps its lease until it has ended,
@@ -224,7 +225,7 @@ class Inbox:
         """Record a prefork task's start in the background. `continue_starts` then calls `then`."""
 
         async def start() -> None:
-            may_run = await self._start(delivery)
+            may_run = await self.start(delivery)
             self.started.append((delivery, partial(then, may_run)))
             self._on_ready()
             if self._worker is None or self._worker.is_stopping():
@@ -250,12 +251,18 @@ class Inbox:
         if (
             self._slots.waiting
             or delivery.subscription.limits
-            or (self._blocked and not self._is_stocked(delivery.consumer))
+            or (self._blocked and not self._may_linger(delivery))
         ):
             self.schedule_flush()
         elif not self._lingering:
             self._lingering = True
             self._post(self._loop.call_later, LINGER_S, self._linger)
+
+    def _may_linger(self, delivery: Delivery) -> bool:
+        """Return True if a message's outcome can wait for a later request."""
+        if delivery.is_at_most_once and self._free_slots() < 0:
+            return True  # The next task's start takes it along, and both share a log write.
+        return self._is_stocked(delivery.consumer)
 
     def _is_stocked(self, consumer: Consumer) -> bool:
         """Return True if the next receive can wait for more capacity without idling the pool."""
@@ -281,17 +288,13 @@ class Inbox:
     # --- starting ---------------------------------------------------------------------------
 
     async def start(self, delivery: Delivery, *, final_delivery: bool = True) -> bool:
-        """Record the start of a task that runs in this process. Return False if it must not run."""
+        """Do as `Subscription.start`, but return False instead of waiting for an outage to end."""
         if self._outcomes:
             # The earlier acks go first. If this task crashed the process, their finished tasks
             # would otherwise count as lost.
             self._send_outcomes()
             if not self._is_stocked(delivery.consumer):
                 self._notify()
-        return await self._start(delivery, final_delivery)
-
-    async def _start(self, delivery: Delivery, final_delivery: bool = True) -> bool:
-        """Do as `Subscription.start`, but return False instead of waiting for an outage to end."""
         subscription, message = delivery.subscription, delivery.message
         if not subscription.leases.is_certainly_leased(message, clock_s()):
             return False
@@ -329,11 +332,11 @@ class Inbox:
 
     def _flush(self) -> None:
         self._flush_scheduled = False
-        self._flushed_s = self._loop.time()
         self._send_outcomes()
         self._notify()
 
     def _send_outcomes(self) -> None:
+        self._flushed_s = self._loop.time()
         releases = defaultdict(list)
         while self._outcomes:
             delivery, outcome = self._outcomes.popleft()

@@ -4,7 +4,7 @@ import asyncio
 from datetime import UTC, datetime
 from itertools import product
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -55,6 +55,33 @@ def test_acks_of_a_busy_worker__wait_only_while_every_slot_has_its_next_task(
 
     batch = max(1, limit // 2) if queued >= POOL_SIZE and not is_stopping else 1
     assert asyncio.run(scenario()) == [count // batch * batch for count in range(1, 9)]
+
+
+@pytest.mark.parametrize(("queued", "sent_at_once"), [(0, 1), (1, 0)])
+def test_ack_of_an_at_most_once_task__waits_for_the_start_of_a_queued_task(
+    monkeypatch: pytest.MonkeyPatch, queued: int, sent_at_once: int
+) -> None:
+    monkeypatch.setattr(inbox, "LINGER_S", 3_600)
+
+    async def scenario() -> None:
+        worker = BusyWorker(limit=2, queued=queued)
+        subscription = worker.subscription
+        subscription.spawn = asyncio.create_task
+        ended, following = [
+            Delivery(worker.consumer, subscription, Mock(body_bytes=b""), is_at_most_once=True)
+            for _ in range(2)
+        ]
+        acks_at_start: asyncio.Future[int] = asyncio.Future()
+        subscription.start = AsyncMock(
+            side_effect=lambda *_, **__: acks_at_start.set_result(subscription.ack.call_count)
+        )
+        worker.inbox.settle(ended, "ack")
+        await asyncio.sleep(0)
+        assert subscription.ack.call_count == sent_at_once
+        worker.inbox.start_soon(following, Mock())
+        assert await acks_at_start == 1
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("gap_s", [0, LINGER_S / 3, 0.9 * LINGER_S, 3 * LINGER_S])
