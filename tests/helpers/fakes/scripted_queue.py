@@ -5,6 +5,7 @@ from collections import defaultdict
 from functools import partialmethod
 from unittest.mock import Mock
 
+from dss.client.queues import leases
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
 from dss.client.transport.installation import Installation
@@ -34,7 +35,10 @@ class ScriptedQueue:
         self.errors, self.requests, self.options = {}, defaultdict(list), {}
 
     async def receive(self, args, wait, visibility):
-        return await self._take("provisional" if "provisional" in args else "receive", args)
+        sent_s = leases.clock_s()
+        messages = await self._take("provisional" if "provisional" in args else "receive", args)
+        self.leased_after_s = sent_s
+        return messages
 
     async def call(self, op, args):
         self.heartbeats.append(args)

@@ -10,6 +10,7 @@ import math
 from _thread import RLock  # unlike that of `threading`, gevent does not replace it
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 from dss.base.errors import DssError, Indeterminate, Invalid
@@ -42,7 +43,7 @@ LATE_SHARE: Final = 0.05
 CATCH_UP_S: Final = 1.0
 """How long a start waits for an extension, so that one queue's outage does not stop the others."""
 FRESH_S: Final = 0.1
-"""For how long after its receive was sent a task may start without a check for a cancellation."""
+"""For how long after it was leased a task may start without a check for a cancellation."""
 EXPIRED_MAX: Final = 50_000
 """How many started messages with an expired lease are remembered, for their late outcomes."""
 
@@ -50,6 +51,7 @@ _OUTAGE: Final = (Indeterminate, *RETRYABLE)
 """The errors that mean that the queue nodes are temporarily unavailable or overloaded."""
 
 
+_receipt_of: Final = attrgetter("receipt")
 _log = logging.getLogger("dss.client")
 
 
@@ -185,9 +187,6 @@ class Leases:
         """Receive messages and keep them leased. If `wait` is None, retry while nodes are down."""
         call = partial(self._receive, max, wait)
         stalls, freezes = self._stalls, self._freezes
-        # The response's arrival proves nothing: it may have waited in the socket of a paused
-        # process. Only the request is certainly older than the lease.
-        fresh_s = clock_s() + FRESH_S if self.runs_tasks else 0.0
         messages = await (retry_during_outage(self.queue.name, call) if wait is None else call())
         # If the process stalled, the response may have waited for longer than the lease.
         until_s = clock_s() + self._safe_s if stalls == self._stalls else 0.0
@@ -197,7 +196,8 @@ class Leases:
         if self._reports_starts:
             receipts = [message.receipt for message in messages]
             self.unstarted.update(receipts)
-            if fresh_s:
+            if self.runs_tasks:
+                fresh_s = self.queue.leased_after_s + FRESH_S
                 self._fresh_s.update(dict.fromkeys(receipts, fresh_s))
         for message in messages:
             receipt = message.receipt
@@ -414,6 +414,8 @@ class Leases:
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """Acknowledge messages in one request, and retry those that fail during an outage."""
+        # Threads finish in any order, but a node deletes consecutive messages in one step.
+        messages = sorted(messages, key=_receipt_of)
         while True:
             held = {one.receipt: one for one in messages if one.receipt in self._held}
             self._settling.update(dict.fromkeys(held, self.ack))

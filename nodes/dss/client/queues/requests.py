@@ -68,6 +68,8 @@ class QueueRequests:
     def __init__(self, channel: Channel, name: str) -> None:
         self.name = name
         self.channel = channel
+        self.leased_after_s = 0.0
+        """A time on `clock_s` that precedes the leases of the `receive` that has just returned."""
 
     async def call(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -95,9 +97,14 @@ class QueueRequests:
         if visibility is not None:
             args["visibility_ms"] = check_seconds("visibility", visibility)
         while True:
-            left_s = min(_WAIT_S_MAX, end_s - clock_s())
+            sent_s = clock_s()
+            left_s = min(_WAIT_S_MAX, end_s - sent_s)
             args["wait_ms"] = round(1_000 * left_s) if left_s > 0 else 0
-            messages = messages_of(await self.call("receive", args, self._on_late_messages))
+            response = await self.call("receive", args, self._on_late_messages)
+            # The response's arrival proves nothing: it may have waited in the network, or in the
+            # socket of a paused process.
+            self.leased_after_s = sent_s + response.get("waited_ms", 0) / 1_000
+            messages = messages_of(response)
             if messages or clock_s() >= end_s:
                 return messages
             await asyncio.sleep(BACKOFF.initial_s)  # a node that is shutting down responds early

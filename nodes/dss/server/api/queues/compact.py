@@ -41,10 +41,11 @@ def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
     return 200, {"done": len(outcomes)}
 
 
-def render_received(taken: Sequence[Leased]) -> dict[str, bytes]:
+def render_received(taken: Sequence[Leased], waited_ms: int = 0) -> dict[str, bytes | int]:
     """Render received messages as `{packed: bytes}`.
 
     The bytes hold the list of messages, encoded separately as msgpack, so that a client can decode
     them directly into its own types.
     """
-    return {"packed": _encode(taken)}
+    packed = _encode(taken)
+    return {"packed": packed, "waited_ms": waited_ms} if waited_ms else {"packed": packed}

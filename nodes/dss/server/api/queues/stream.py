@@ -24,7 +24,7 @@ name the node to which it should send the queue's requests. A client may ignore 
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -414,17 +414,36 @@ class QueueStream(StreamDispatcher):
 
     async def _run_poll(self, queue: str, options: _Options, request: _Request) -> None:
         taken: Sequence[Leased] = []
+        began_s = woken_s = self._loop.time()
+
+        def on_wake() -> None:
+            nonlocal woken_s
+            woken_s = self._loop.time()
+
+        # Only a task worker needs to know the age of its leases, which are provisional.
+        _, provisional = options
         try:
-            taken = await self._lease(queue, len(request.items), request.wait_ms, options)
+            taken = await self._lease(
+                queue,
+                len(request.items),
+                request.wait_ms,
+                options,
+                on_wake if provisional else None,
+            )
         except asyncio.CancelledError:
             self._finish_receive(request, [])
             raise
         finally:
             del self._polls[request.request_id]
-        self._finish_receive(request, taken)
+        self._finish_receive(request, taken, int(1_000 * (woken_s - began_s)))
 
     async def _lease(
-        self, queue: str, max_messages: int, wait_ms: int, options: _Options
+        self,
+        queue: str,
+        max_messages: int,
+        wait_ms: int,
+        options: _Options,
+        on_wake: Callable[[], None] | None = None,
     ) -> list[Leased]:
         """Lease messages, and return them once the connection can take another response."""
         if self.connection.is_congested:
@@ -437,6 +456,7 @@ class QueueStream(StreamDispatcher):
             visibility_ms,
             client=self._client,
             provisional=provisional,
+            on_wake=on_wake,
         )
         try:
             if self.connection.is_congested:
@@ -455,8 +475,10 @@ class QueueStream(StreamDispatcher):
             while self.connection.is_congested:  # noqa: ASYNC110
                 await asyncio.sleep(UNREAD_POLL_S)
 
-    def _finish_receive(self, request: _Request, taken: Sequence[Leased]) -> None:
-        body = _encode(self._render_received(taken))
+    def _finish_receive(
+        self, request: _Request, taken: Sequence[Leased], waited_ms: int = 0
+    ) -> None:
+        body = _encode(self._render_received(taken, waited_ms))
         if len(body) > SMALL_RESPONSE_BYTES:
             self.connection.flow.add_unread(len(body))
         self.finish(request.request_id, 200, msgspec.Raw(body))

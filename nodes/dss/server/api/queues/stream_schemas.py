@@ -98,8 +98,10 @@ class StreamReceived(msgspec.Struct, omit_defaults=True, gc=False):
     interruptions: int = 0
 
 
-class StreamReceivedMessages(msgspec.Struct):
+class StreamReceivedMessages(msgspec.Struct, omit_defaults=True):
     messages: list[StreamReceived]
+    waited_ms: int = 0
+    """How long a provisional receive has waited at least before it leased the messages."""
 
 
 def check_large_send(args: SendArgs, size: int) -> None:
@@ -220,7 +222,7 @@ def render_stream_body(body: bytes, base64: bool) -> dict[str, Any]:
     return {"body_bytes" if base64 else "body_json": body}
 
 
-def render_received(taken: Sequence[Leased]) -> StreamReceivedMessages:
+def render_received(taken: Sequence[Leased], waited_ms: int = 0) -> StreamReceivedMessages:
     """Build the response to a `receive` for a client that did not request the compact format."""
     messages = []
     for each in taken:
@@ -242,4 +244,4 @@ def render_received(taken: Sequence[Leased]) -> StreamReceivedMessages:
                 one.interruptions,
             )
         )
-    return StreamReceivedMessages(messages)
+    return StreamReceivedMessages(messages, waited_ms)

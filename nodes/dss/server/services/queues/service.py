@@ -400,6 +400,7 @@ class QueueService:
         disconnected: Callable[[], bool] = lambda: False,
         client: Client = NO_CLIENT,
         provisional: bool = False,
+        on_wake: Callable[[], None] | None = None,
     ) -> list[Leased]:
         """Lease up to `max_messages`, waiting up to `wait_ms` for the first one.
 
@@ -411,6 +412,7 @@ class QueueService:
                 then ends and releases its messages.
             client: the connection to list as a consumer of the queue.
             provisional: see `Receive.provisional`.
+            on_wake: is called after each wait. No returned message was leased before that call.
         """
         entry = self._view.queues.get(queue) or await self._registry.get(queue)
         self._maintenance.used(entry)
@@ -427,7 +429,7 @@ class QueueService:
         consumer.is_worker |= provisional
         try:
             leased = await self._receiver.receive(
-                request, wait_ms, self._view, disconnected, lambda: consumer.leases.known
+                request, wait_ms, self._view, disconnected, lambda: consumer.leases.known, on_wake
             )
         finally:
             consumer.end_receive(len(leased), visibility_ms)

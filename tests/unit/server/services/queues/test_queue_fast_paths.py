@@ -7,6 +7,8 @@ import msgspec
 import pytest
 
 from dss.client import NewMessage, connect
+from dss.client.clock import clock_s
+from dss.client.queues.queue import requests_of
 from dss.client.transport.stream import Stream
 from dss.server.api.queues.stream import PATH
 from dss.server.core.queues.receipts import parse_receipt, parse_receipts
@@ -139,5 +141,62 @@ def test_no_next_write__the_ack_is_proposed_alone_and_at_once_if_ordered(
     async def scenario(setting):
         stream, ack = await ack_with_receive(setting, ordered=ordered)
         assert await stream.take([ack]) == [(200, {})]
+
+    run_with_queue_servers(scenario)
+
+
+async def provisional_lease(setting):
+    """Return a stream, and the arguments that name its one provisional lease."""
+    stream = await setting.stream()
+    await stream.one("queue.put", queue="q", settings={"partitions": 8})
+    await stream.one("send", queue="q", body_json=b"1")
+    [message] = (await stream.one("receive", queue="q", provisional=True))[1]["messages"]
+    return stream, {"queue": "q", "receipt": message["receipt"]}
+
+
+@pytest.mark.parametrize("ending", ["ack", "nack", "reject", "release"])
+def test_start_of_running_work__waits_for_the_next_write_and_precedes_it(monkeypatch, ending):
+    monkeypatch.setattr(scheduler, "LINGER_S", 3_600)
+
+    async def scenario(setting):
+        stream, lease = await provisional_lease(setting)
+        [start] = await stream.send(("extend", lease | {"visibility_ms": 9_000, "started": True}))
+        await asyncio.sleep(0.1)
+        assert setting.services[0].counts["q"].extended == 0
+        assert (await stream.one(ending, **lease))[0] == 200
+        assert await stream.take([start]) == [(200, {})]
+
+    run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize(
+    ("flag", "wait_s"),
+    [("started", scheduler.LINGER_S)]
+    + [(flag, 3_600) for flag in ("before_start", "at_most_once", "final_delivery", "draining")],
+)
+def test_no_next_write__a_start_is_proposed_alone_and_at_once_if_awaited(monkeypatch, flag, wait_s):
+    monkeypatch.setattr(scheduler, "LINGER_S", wait_s)
+
+    async def scenario(setting):
+        stream, lease = await provisional_lease(setting)
+        args = lease | {"visibility_ms": 9_000, "started": True, flag: True}
+        assert await stream.one("extend", **args) == (200, {})
+
+    run_with_queue_servers(scenario)
+
+
+def test_long_poll_has_waited__the_client_gets_a_close_lower_bound_of_its_lease():
+    async def scenario(setting):
+        async with connect(setting.urls) as client:
+            queue = client.queue("q")
+            await queue.create()
+            requests = requests_of(queue)
+            poll = asyncio.create_task(requests.receive({"provisional": True}, 30, None))
+            await until(lambda: setting.services[0].polls.waiting)
+            waiting_s = clock_s()
+            await asyncio.sleep(1)
+            await queue.send(1)
+            assert len(await poll) == 1
+            assert waiting_s + 0.5 < requests.leased_after_s <= clock_s()
 
     run_with_queue_servers(scenario)

@@ -166,6 +166,7 @@ class Receiver:
         registry: RegistryView,
         disconnected: Callable[[], bool],
         known: Callable[[], Iterable[int]],
+        on_wake: Callable[[], None] | None = None,
     ) -> list[Leased]:
         """Lease messages from this or other nodes, waiting up to `wait_ms` for the first one.
 
@@ -179,7 +180,7 @@ class Receiver:
         )
         if not leased:
             if wait_ms:
-                leased = await self._poll(request, wait_ms, registry, disconnected, known)
+                leased = await self._poll(request, wait_ms, registry, disconnected, known, on_wake)
             else:
                 leased = await self._receive_remote(request, None)
         if leased and disconnected():
@@ -194,6 +195,7 @@ class Receiver:
         registry: RegistryView,
         disconnected: Callable[[], bool],
         known: Callable[[], Iterable[int]],
+        on_wake: Callable[[], None] | None,
     ) -> list[Leased]:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + wait_ms / 1_000
@@ -220,6 +222,8 @@ class Receiver:
                     timer.cancel()
                 if request.queue not in registry.queues:
                     raise unknown_queue(request.queue)
+                if on_wake is not None:
+                    on_wake()
             return []
         finally:
             self._polls.end(request.queue, poll)
