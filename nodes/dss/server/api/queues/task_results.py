@@ -81,6 +81,8 @@ async def read_result(
         caller.authorize(_READ_DJANGO_RESULT, queue)
     may_peek = caller.may(QUEUE_PEEK, queue) and caller.may(QUEUE_PEEK, status.location or queue)
     is_kept = _is_within_ttl(situation, now_ms)
+    if is_django and may_describe and situation.stored.task_key is None:
+        is_kept = True  # The message of a 0.4.0 site has no TTL, and such sites cache by default.
     # The cache had the whole life of a Django task, but only the outcome of any other.
     if may_peek or (is_django and is_kept):
         response = _with_contents(status, situation)

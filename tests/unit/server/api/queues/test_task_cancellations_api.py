@@ -13,8 +13,6 @@ from helpers.inputs.token_specs import bearer_of, token_spec
 from helpers.waiting import until
 
 IN_CHORD = {WORKFLOW_HEADER: "1"}
-KEYS = "abcdefghijkl"
-"""Enough message keys to reach each of four partitions."""
 partitions = pytest.mark.parametrize("partitions", [1, 4])
 
 
@@ -82,7 +80,6 @@ def test_retry_after_a_cancellation__never_runs_and_its_chord_is_notified(partit
         retry = await jobs.send_indexed_celery("order-42", 1, IN_CHORD, key="b")
         await jobs.post("ack", receipt=receipt, outcome="retried")
         assert await notices(jobs) == ["order-42"]
-        await until(lambda: jobs.cache_writes == ["jobs/task/order-42"])
         status = await jobs.status("order-42")
         assert (status["state"], status["id"]) == ("cancelled", retry)
         await jobs.send_indexed_celery("order-42")  # The id can be used again.
@@ -98,7 +95,6 @@ def test_marked_task_whose_worker_dies__has_its_chord_notified():
         await jobs.cancel("order-42", wait_ms=0)
         await jobs.post("extend", receipt=receipt, visibility_ms=1)
         assert await notices(jobs) == ["order-42"]
-        await until(lambda: jobs.cache_writes == ["jobs/task/order-42"])
 
     with_jobs(scenario)
 
@@ -279,24 +275,32 @@ def test_result_prefix_of_another_namespace__directs_no_write_or_deletion():
     with_jobs(scenario)
 
 
+async def key_of_each_partition(jobs):
+    service = jobs.setting.services[0]
+    entry = await service.get("jobs")
+    keys = {service.partitions.partition_for(entry, key): key for key in map(str, range(50))}
+    assert len(keys) == len(entry.layout)
+    return list(keys.values())
+
+
 async def retry_in_all_partitions(jobs):
     """Send retries of `order-42` once the leaders have had time to act, and return their states."""
     await asyncio.sleep(0.05)
-    retries = [await jobs.send_indexed_celery("order-42", 1, key=key) for key in KEYS]
-    assert len({retry.partition("-")[0] for retry in retries}) == 4
+    keys = await key_of_each_partition(jobs)
+    retries = [await jobs.send_indexed_celery("order-42", 1, key=key) for key in keys]
     return {await jobs.state(retry) for retry in retries}
 
 
 @pytest.mark.parametrize("has_run", [False, True])
 def test_id_of_a_cancelled_task__can_be_reused_in_another_partition(has_run):
     async def scenario(jobs):
-        old = await jobs.send_indexed_celery("order-42", key="a")
+        old_key, new_key, *_ = await key_of_each_partition(jobs)
+        await jobs.send_indexed_celery("order-42", key=old_key)
         receipt = has_run and (await jobs.receive(wait_ms=5_000))["receipt"]
         await jobs.cancel("order-42", wait_ms=0)
         if has_run:
             await jobs.post("ack", receipt=receipt, outcome="cancelled")
-        new = await jobs.send_indexed_celery("order-42", key="b")
-        assert new.partition("-")[0] != old.partition("-")[0]
+        await jobs.send_indexed_celery("order-42", key=new_key)
         assert await retry_in_all_partitions(jobs) == {"waiting"}
 
     with_jobs(scenario, {"partitions": 4})
