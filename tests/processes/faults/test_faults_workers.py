@@ -11,6 +11,7 @@ from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.client import Worker, connect
 from dss.client.queues.leases import retry_during_outage
 from dss.client.worker import sending
+from dss.client.worker.attempts import current_attempt
 from helpers.clients.queue_stats import counts
 from helpers.waiting import run, until, wait_until
 
@@ -21,13 +22,14 @@ CALLERS = 8
 
 @pytest.fixture
 def sent_runs(monkeypatch):
-    """Return the message ids that the schedulers got for each run, by the run's time."""
+    """Return the message ids that the schedulers got for each run, by the run's `dedup_id`."""
     ids, send_task = defaultdict(set), sending.send_task
 
-    async def recording(queue, body, options, *more):
-        of_run = ids[options["at"]] if "at" in options else set()
-        of_run.add(message_id := await send_task(queue, body, options, *more))
-        return message_id
+    async def recording(client, queue, name, message, *more):
+        of_run = ids[message["dedup_id"]] if name == "tick" else set()
+        response = await send_task(client, queue, name, message, *more)
+        of_run.add(response["id"])
+        return response
 
     monkeypatch.setattr(sending, "send_task", recording)
     return ids
@@ -49,17 +51,20 @@ def test_killed_queue_and_cache_nodes__lose_no_result_and_repeat_no_run(own_clus
     own_cluster.start()
     ticks, squares, numbers, stop = set(), {}, count(), asyncio.Event()
 
+    def tick():
+        ticks.add(current_attempt.get().message.id)  # `worker.message` has the task's id instead.
+
     def new_worker(client):
         worker = Worker(client)
-        worker.schedule(worker.task("tick")(lambda: ticks.add(worker.message.id)), "* * * * * *")
+        worker.schedule(worker.task("tick")(tick), "* * * * * *")
         return worker, worker.task("square", result_ttl=3_600)(lambda number: number**2)
 
     async def call_squares(square, queue):
         while not stop.is_set():
             number = next(numbers)
             send = square.with_options(dedup_id=str(number)).send
-            message_id = await retry_during_outage(queue.name, lambda: send(number))  # noqa: B023
-            squares[number] = await square.result(message_id, wait=None)
+            task_id = await retry_during_outage(queue.name, lambda: send(number))  # noqa: B023
+            squares[number] = await square.result(task_id, wait=None)
             await asyncio.sleep(0.05)
 
     async def progress():
@@ -94,5 +99,5 @@ def test_killed_queue_and_cache_nodes__lose_no_result_and_repeat_no_run(own_clus
 
     run(main(), 600)
     assert squares == {number: number**2 for number in range(next(numbers))}
-    assert {run_s: ids for run_s, ids in sent_runs.items() if len(ids) > 1} == {}
+    assert {run_id: ids for run_id, ids in sent_runs.items() if len(ids) > 1} == {}
     assert len(ticks) <= len(sent_runs)
