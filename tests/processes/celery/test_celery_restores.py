@@ -18,14 +18,14 @@ from helpers.processes.nodes import NodeProcesses
 pytestmark = pytest.mark.slow
 
 
-def run(nodes, capsys, *words):
+def run_dss(nodes, capsys, *words):
     assert main([*words, "--json", "--endpoints", nodes.url("lock-1")]) == 0
     return json.loads(capsys.readouterr().out)
 
 
 def restore_queue(lab, capsys, backup):
     lab.queue().delete()
-    run(lab.cluster, capsys, "queue", "restore", "--from", backup, lab.queue().name)
+    run_dss(lab.cluster, capsys, "queue", "restore", "--from", backup, lab.queue().name)
 
 
 def restore_cluster(lab, capsys, backup):
@@ -51,7 +51,7 @@ def test_backup_of_a_running_task__is_restored_as_a_dead_letter(tmp_path, capsys
         prefetched = lab.task("note", "prefetched").delay()
         worker = lab.worker("-c", "1")
         lab.wait_for_run("running")
-        backup = run(nodes, capsys, "backup", "--to", str(tmp_path / "backups"))["location"]
+        backup = run_dss(nodes, capsys, "backup", "--to", str(tmp_path / "backups"))["location"]
         lab.kill(worker)
         restore(lab, capsys, backup)
 
