@@ -3,12 +3,17 @@
 The parent's threads do not exist there, and the sockets still belong to the parent.
 """
 
+import logging
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from types import MethodType
 from typing import Final
 from weakref import WeakValueDictionary
+
+LOG_WAIT_S: Final = 1.0
+"""How long a fork waits for a log handler. Its stream may be blocked, so the wait is limited."""
 
 _methods: Final = WeakValueDictionary[tuple[Callable[..., None], int], object]()
 """The objects to reset, by their method and id. A `WeakMethod` would print an error at exit if its
@@ -52,6 +57,22 @@ def detect_fork() -> None:
         for (function, _), instance in list(_methods.items()):
             function(instance)
         _pid = pid
+
+
+@contextmanager
+def logging_paused() -> Iterator[None]:
+    """Keep other threads from writing log records, around a fork whose child never returns.
+
+    Python resets the locks of handlers in a child, but not those of their streams. If another
+    thread were writing to standard error, the child would hang at its first log record.
+    """
+    loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
+    handlers = [one for logger in loggers for one in getattr(logger, "handlers", ())]
+    with ExitStack() as stack:
+        for handler in filter(None, [*handlers, logging.lastResort]):
+            if handler.lock is not None and handler.lock.acquire(timeout=LOG_WAIT_S):
+                stack.callback(handler.lock.release)
+        yield
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

@@ -31,7 +31,7 @@ import msgspec
 from dss.base.errors import DssError
 from dss.base.tasks import on_essential_failure, supervised
 from dss.client.errors import error_of
-from dss.client.forks import in_child
+from dss.client.forks import in_child, logging_paused
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.task_logs import log_task
 from dss.client.worker.attempts import stop_abandoned_subprocesses
@@ -177,7 +177,7 @@ class _Child:
         self._reaper = Reaper()
         self.process = multiprocessing.get_context("fork").Process(target=main)
         """The child's reaper, which exits when the child has exited and been cleaned up after."""
-        with child_end, warnings.catch_warnings():
+        with child_end, warnings.catch_warnings(), logging_paused():
             # Python warns about the client's thread, whose state the child resets (forks.py). As
             # an error, the warning would follow the fork, and leave the child unsupervised.
             warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)
