@@ -261,7 +261,9 @@ class Inbox:
     def _may_linger(self, delivery: Delivery) -> bool:
         """Return True if a message's outcome can wait for a later request."""
         if delivery.is_at_most_once and self._free_slots() < 0:
-            return True  # The next task's start takes it along, and both share a log write.
+            # The next task's start takes it along, and both share a log write.
+            worker = self._worker
+            return worker is not None and not worker.is_stopping()
         return self._is_stocked(delivery.consumer)
 
     def _is_stocked(self, consumer: Consumer) -> bool:

@@ -57,14 +57,16 @@ def test_acks_of_a_busy_worker__wait_only_while_every_slot_has_its_next_task(
     assert asyncio.run(scenario()) == [count // batch * batch for count in range(1, 9)]
 
 
-@pytest.mark.parametrize(("queued", "sent_at_once"), [(0, 1), (1, 0)])
+@pytest.mark.parametrize(
+    ("queued", "is_stopping", "sent_at_once"), [(0, False, 1), (1, False, 0), (1, True, 1)]
+)
 def test_ack_of_an_at_most_once_task__waits_for_the_start_of_a_queued_task(
-    monkeypatch: pytest.MonkeyPatch, queued: int, sent_at_once: int
+    monkeypatch: pytest.MonkeyPatch, queued: int, is_stopping: bool, sent_at_once: int
 ) -> None:
     monkeypatch.setattr(inbox, "LINGER_S", 3_600)
 
     async def scenario() -> None:
-        worker = BusyWorker(limit=2, queued=queued)
+        worker = BusyWorker(limit=2, queued=queued, is_stopping=is_stopping)
         subscription = worker.subscription
         subscription.spawn = asyncio.create_task
         ended, following = [
