@@ -25,6 +25,8 @@ from dss.server.services.queues.tasks.situations import RETRY_BY_SENDING, Situat
 
 HEARTBEAT_POLL_S: Final = 0.1
 """How often a cancellation reads the heartbeats of a task that runs without a lease."""
+START_REPORT_S: Final = 1.0
+"""A worker may report a start only after 0.1 s, and a busy one later."""
 FOLLOWED_MAX: Final = 100
 """To how many retries a cancellation follows a task without a task id, which has no tombstone."""
 _MAY_HAVE_RETRY: Final = (TaskState.RETRIED, TaskState.ACKNOWLEDGED)
@@ -73,6 +75,8 @@ class Cancellations:
             state: raise Conflict instead of cancelling an unfinished task in another state.
         """
         situation = await self._follow_retry(entry, situation)
+        if state == TaskState.WAITING:
+            situation = await self._await_start_report(entry, situation)
         if situation.state in UNFINISHED and state not in (None, situation.state):
             code = "started" if situation.state == TaskState.RUNNING else "not_running"
             raise Conflict(code, f"the task is {situation.state}, so it was not cancelled")
@@ -87,6 +91,17 @@ class Cancellations:
             return Cancellation(situation)
         failure = await self._notifier.notify(situation.id, steps, rights)
         return Cancellation(situation, steps, failure)
+
+    async def _await_start_report(self, entry: QueueEntry, situation: Situation) -> Situation:
+        """Look up a prefetched task again, because it may have started a moment ago."""
+        clock = asyncio.get_running_loop().time
+        until_s = clock() + START_REPORT_S
+        while situation.state == TaskState.WAITING and clock() < until_s:
+            if situation.item is None or situation.item.state != "leased":
+                break
+            await asyncio.sleep(HEARTBEAT_POLL_S)
+            situation = await self._refreshed(entry, situation)
+        return situation
 
     async def _cancel(
         self, entry: QueueEntry, situation: Situation, wait_ms: int, leased: bool
