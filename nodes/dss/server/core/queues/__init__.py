@@ -18,7 +18,8 @@ The other modules hold and read the state:
 * One queue: `queue.py`, with its timers in `timers.py`, and the ids that prevent duplicates in
   `dedup.py` and `unique.py`. `invariants.py` checks it.
 * Messages: `index.py` stores the rows of `records.py` in the blocks of `blocks.py`. `failures.py`
-  stores the failure details of `reports.py`. `receipts.py` formats message ids and receipts.
+  stores the failure details of `reports.py`, to which `retries.py` adds earlier attempts.
+  `receipts.py` formats message ids and receipts.
 * Ended messages: `endings.py` names the outcomes, and remembers the latest ones. `history.py` keeps
   the messages, with the times of `unix_clock.py`.
 * Tasks (docs/internals/tasks.md): `task_rows.py` indexes their rows, and `task_tables.py` has their

@@ -10,17 +10,25 @@ _Text = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
-class RetriedAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RetriedAttempt(msgspec.Struct, frozen=True, gc=False):
     """A failed attempt after which its task was requeued."""
 
     number: _Number
+    """The number of the attempt, from 1."""
     started_at_ms: _Number
+    """The Unix time at which the attempt has started, in ms, or 0 if that is unknown."""
     host: _Text
+    """The name of the consumer's machine."""
     pid: _Number
+    """The id of the consumer's process."""
     cause: Annotated[int, msgspec.Meta(ge=0, le=4)]
+    """1 after a nack, and 2 after an expired lease."""
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
+    """The failure reason."""
     exception: _Text
+    """The dotted path of the error's class."""
     traceback: Annotated[str, msgspec.Meta(max_length=TRACEBACK_CHARS_MAX)]
+    """The stack of the error, unless later attempts have displaced it."""
 
 
 class FailureReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
