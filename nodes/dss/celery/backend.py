@@ -101,6 +101,12 @@ class Backend(ResultStore):
     def _waiters(self) -> Waiters:
         return Waiters(self)
 
+    def _get_task_meta_for(self, task_id: str) -> Meta:
+        meta: Meta = super()._get_task_meta_for(task_id)
+        if self._waiters.is_superseded(task_id, meta):
+            return {"status": states.PENDING, "result": None}
+        return meta
+
     def wait_for_pending(
         self,
         result: Any,
@@ -113,7 +119,7 @@ class Backend(ResultStore):
     ) -> Any:
         """Wait for a task, and return its result or raise its exception."""
         self._ensure_not_eager()
-        check = self._waiters.checker(result, on_interval, set())
+        check = self._waiters.checker(result, on_interval, set(), timeout)
         for __, meta in self.get_many([result.id], timeout, None, True, on_message, check):
             result._maybe_set_cache(meta)
             # As on Redis, a chord raises the exception of its header's task, not a ChordError.
@@ -142,7 +148,7 @@ class Backend(ResultStore):
 
         finished: set[str] = set()
         check = on_interval if parent is None else check_parents
-        check = self._waiters.checker(result, check, finished)
+        check = self._waiters.checker(result, check, finished, options.get("timeout"))
         waiting = {one.id for one in result.results}
         try:
             for task_id, meta in super().iter_native(result, on_interval=check, **options):
@@ -176,7 +182,7 @@ class Backend(ResultStore):
         redriven: list[str] = []
         while versions:
             wait_s = max(0.0, min(deadline_s, interval_at_s) - clock_s())
-            if redriven:  # Their failures count again once their messages have stopped waiting.
+            if redriven:  # Their outcomes count again once their messages have stopped waiting.
                 wait_s = min(wait_s, REDRIVEN_BACKOFF.delay_s(iterations))
             outage = None
             try:
@@ -196,7 +202,9 @@ class Backend(ResultStore):
                 if value is None:
                     continue
                 meta = self.decode_result(value)
-                if meta["status"] == states.FAILURE and self._is_outdated(ids[key], key, entry):
+                if self._waiters.is_superseded(ids[key], meta) or (
+                    meta["status"] == states.FAILURE and self._is_outdated(ids[key], key, entry)
+                ):
                     redriven.append(key)
                     continue
                 if on_message is not None:
@@ -208,11 +216,12 @@ class Backend(ResultStore):
             iterations += 1
             if not versions or iterations == max_iterations:
                 return
-            if clock_s() >= min(deadline_s, interval_at_s):
+            is_last = clock_s() >= deadline_s
+            if is_last or clock_s() >= interval_at_s:
                 interval_at_s = clock_s() + interval_s
                 if on_interval is not None:
                     on_interval()
-                if clock_s() >= deadline_s:
+                if is_last:
                     raise ResultTimeout("The operation timed out.") from outage
 
     def _is_outdated(self, task_id: str, key: str, failure: sync.Entry) -> bool:

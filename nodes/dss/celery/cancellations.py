@@ -18,6 +18,7 @@ from dss.celery.backlog import Backlog
 from dss.celery.envelope import decode
 from dss.celery.final_results import task_backend
 from dss.celery.inbox import Outcome
+from dss.celery.own_results import CANCELLED_REASON
 from dss.client.queues.messages import Message
 
 
@@ -54,7 +55,7 @@ def revoke_running(request: Any) -> None:
         queue = request.message.delivery.subscription.queue.name
         backlog.write(request.id, store, request.name, queue)
     request._on_ack = request.message.ack_log_error  # The main loop may have stopped.
-    request._announce_revoked("cancelled", True, None, False)
+    request._announce_revoked(CANCELLED_REASON, True, None, False)
 
 
 def _revoke(app: Any, name: str, task_id: str, reply_to: str | None) -> bool:
@@ -63,7 +64,7 @@ def _revoke(app: Any, name: str, task_id: str, reply_to: str | None) -> bool:
         if not isinstance(backend, RPCBackend) and backend.get_state(task_id) == states.SUCCESS:
             return False
         request = Context(id=task_id, task=name, correlation_id=task_id, reply_to=reply_to)
-        backend.mark_as_revoked(task_id, "cancelled", request=request)
+        backend.mark_as_revoked(task_id, CANCELLED_REASON, request=request)
     return True
 
 

@@ -19,13 +19,13 @@ from dss.base.errors import DssError
 from dss.base.limits import HEADER_CHARS_MAX
 from dss.celery.bindings import OPTIONAL_S
 from dss.celery.envelope import Envelope
+from dss.celery.own_results import MERGED_REASON
 from dss.celery.result_store import ResultStore
 from dss.celery.settings import Cluster
 from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.queues.task_options import UniqueSend
 
-MERGED_REASON: Final = "merged into a waiting task with the same name and unique_id"
 QUEUED_MAX: Final = 1_000
 """How many ids of its own unique tasks a process remembers."""
 

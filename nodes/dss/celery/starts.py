@@ -27,6 +27,7 @@ from celery.worker.request import Request
 from dss.celery import activity, keys, outcomes, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.channel import Message
+from dss.celery.own_results import DEAD_LETTER_START
 from dss.client.queues.subscription import exhausted_reason
 from dss.client.queues.task_logs import TaskLabel, log_task
 
@@ -193,7 +194,7 @@ def _dead_letter(request: Any) -> None:
     """Fail a task that has no attempt left, with its chain and chord, and then reject it."""
     delivery = request.message.delivery
     delivery.reason = exhausted_reason(delivery.message)
-    error = WorkerLostError(f"the task is a dead letter: {delivery.reason}")
+    error = WorkerLostError(f"{DEAD_LETTER_START}{delivery.reason}")
     log_task(_log, logging.ERROR, _label(request), "%s: %s", error)
     try:
         request.task.backend.mark_as_failure(

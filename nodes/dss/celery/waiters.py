@@ -1,5 +1,6 @@
 """Ends the wait for a result that its task has not stored (client/sync/task_tracker.py)."""
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property
@@ -12,8 +13,10 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import ResultSet
 
 from dss.base.task_states import TaskState
+from dss.celery import own_results
 from dss.celery.settings import DRIVER, OUTAGE, Cluster, broker_cluster
 from dss.client import sync
+from dss.client.clock import clock_s
 from dss.client.queues.task_status import TaskStatus
 from dss.client.sync.task_tracker import ENDS_WITHOUT_RESULT, TaskTracker
 
@@ -72,11 +75,22 @@ class Waiters:
         broker = self._broker
         return broker is not None and tracker_of(broker).is_redriven(task_id, self._queues(broker))
 
+    def is_superseded(self, task_id: str, meta: dict[str, Any]) -> bool:
+        """Return True if DSS has stored a result, and its id has been sent again since."""
+        if not own_results.is_own(meta) or (broker := self._broker) is None:
+            return False
+        status = tracker_of(broker).current_status(task_id, self._queues(broker))
+        return status is not None and own_results.is_later_run(status, task_id, meta)
+
     def _queues(self, broker: Cluster) -> list[str]:
         return [broker.prefix + name for name in list(self._backend.app.amqp.queues)]
 
     def checker(
-        self, result: Any, on_interval: Callable[[], object] | None, finished: set[str]
+        self,
+        result: Any,
+        on_interval: Callable[[], object] | None,
+        finished: set[str],
+        timeout: float | None,
     ) -> Callable[[], None]:
         """Return an `on_interval` that also raises if a task or an earlier step has no result.
 
@@ -84,22 +98,24 @@ class Waiters:
 
         Args:
             finished: the ids of the tasks that need no lookup. The caller may add to it.
+            timeout: that of the wait, which starts next.
         """
+        deadline_s = math.inf if timeout is None else clock_s() + timeout
 
         def check() -> None:
             if on_interval is not None:
                 on_interval()
             if self._broker is not None:
-                self._check(self._broker, result, finished)
+                self._check(self._broker, result, finished, clock_s() >= deadline_s)
 
         return check
 
-    def _check(self, broker: Cluster, result: Any, finished: set[str]) -> None:
+    def _check(self, broker: Cluster, result: Any, finished: set[str], is_last: bool) -> None:
         backend, client = self._backend, broker.client()
         queues = self._queues(broker)
         tracker = tracker_of(broker)
         awaited = _awaited_ids(result, tracker, finished, set())
-        found = tracker.find_end(awaited, queues) if queues else None
+        found = tracker.find_end(awaited, queues, is_last=is_last) if queues else None
         if found is None:
             return
         task_id, status = found
@@ -111,7 +127,8 @@ class Waiters:
             stored = backend._unpack(key, backend.cache.get(key))
         except OUTAGE:
             return
-        if stored is not None and backend.decode(stored)["status"] in states.READY_STATES:
+        meta = None if stored is None else backend.decode_result(stored)
+        if meta and meta["status"] in states.READY_STATES and not self.is_superseded(task_id, meta):
             finished.add(task_id)
             return
         if _is_lost(status):

@@ -151,26 +151,28 @@ class DssResultBackend(ResultBackend):
                     raise
                 time.sleep(OUTAGE_BACKOFF.initial_s)
                 continue
+            is_last = clock_s() >= deadline_s
             if entry is not None:
                 result = self._decode(key, entry)
                 if not (self._is_failure(result) and self._is_outdated(message, key, entry)):
                     return result
                 time.sleep(min(left_s, REDRIVEN_BACKOFF.delay_s(polls)))
-            elif (end := self._find_end(message)) is not None:
+            elif (end := self._find_end(message, is_last)) is not None:
                 if (result := self._get(key)) is Missing:
                     raise _gone(message, *end)
                 return result
-            if clock_s() >= deadline_s:
+            if is_last:
                 break
         return Missing
 
     @staticmethod
-    def _find_end(message: Any) -> tuple[str, TaskStatus] | None:
+    def _find_end(message: Any, is_last: bool) -> tuple[str, TaskStatus] | None:
         """Return the id and status of the message, or of an earlier step, if it has ended."""
         for tracker, queue in trackers_of(message):
             task_id = message.message_id
             for step_id, step_queue in [*tracker.earlier_steps(task_id), (task_id, queue)]:
-                if (found := tracker.find_end([step_id], [step_queue])) is not None:
+                found = tracker.find_end([step_id], [step_queue], is_last=is_last)
+                if found is not None:
                     return found
                 if tracker.is_pending(step_id):  # The later steps are not sent yet.
                     break

@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 from celery import chord, group
-from celery.exceptions import Reject, TaskRevokedError
+from celery.exceptions import Reject, TaskRevokedError, WorkerLostError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery_lab import TIMEOUT_S, Lab
 
 from dss.celery import TaskGone
 from dss.celery.waiters import MOVED_KEY, tracker_of
 from dss.client import Conflict
+from dss.client.queues.queue import requests_of
 from dss.client.queues.requests import QueueRequests
 from dss.client.sync import task_tracker
 from helpers.processes.dss_up import environment
@@ -302,6 +303,73 @@ def test_purge__ends_a_wait_in_another_process(lab, history):
     lab.queue().purge()
     with pytest.raises(TaskGone, match="deleted"):
         result.get(TIMEOUT_S)
+
+
+def lose_worker(lab):
+    """Start the next task as a worker without `task_acks_late` does, and let its lease expire."""
+    queue = lab.queue()
+    [message] = queue.receive(wait=None)
+    start = {"receipt": message.receipt, "at_most_once": True, "visibility_ms": 1}
+    lab.client.run(lambda client: requests_of(client.queue(queue.name)).call("extend", start))
+    wait_until("it is a dead letter", lambda: queue.stats()["dead"], TIMEOUT_S)
+
+
+@pytest.mark.parametrize("timeout_s", [0.1, 1.0, 2.0])
+@pytest.mark.parametrize("error", [WorkerLostError, TaskGone])
+def test_task_has_ended_without_a_result__the_first_short_wait_says_so(
+    lab, monkeypatch, error, timeout_s
+):
+    monkeypatch.setattr(task_tracker, "BLOCKING_LOOKUP_S", TIMEOUT_S)
+    result = group([lab.task("add", 1, 2)], app=lab.app).delay()
+    if error is TaskGone:
+        lab.queue().purge()
+    else:
+        lose_worker(lab)
+    for awaited in (lab.app.AsyncResult(result.results[0].id), result):
+        lab.forget_sends()
+        with pytest.raises(error):
+            awaited.get(timeout=timeout_s)
+
+
+@pytest.mark.parametrize("end", ["cancelled", "interrupted", "merged"])
+def test_reused_id__does_not_show_the_revocation_that_dss_has_stored(lab, monkeypatch, end):
+    monkeypatch.setattr(task_tracker, "BLOCKING_LOOKUP_S", TIMEOUT_S)
+    if end == "merged":
+        lab.send("survivor", "return", unique_id="v", countdown=3_600)
+    lab.send("first", "one", task_id="order-42", **({"unique_id": "v"} if end == "merged" else {}))
+    if end == "interrupted":
+        worker = lab.worker()
+        lab.wait_for_run("first 0")
+    if end != "merged":
+        lab.queue().cancel("order-42")
+    with pytest.raises(TaskRevokedError):
+        lab.app.AsyncResult("order-42").get(TIMEOUT_S)
+    assert lab.app.AsyncResult("order-42").state == "REVOKED"
+    if end == "interrupted":
+        lab.stop(worker)
+
+    result = lab.send("second", "one", task_id="order-42")
+    lab.forget_sends()
+    assert result.state == "PENDING"
+    lab.worker()
+    lab.wait_for_run("second 0")
+    with pytest.raises(ResultTimeout):
+        result.get(1.5 * task_tracker.GRACE_S)
+    lab.step("second", "return")
+    assert result.get(TIMEOUT_S)
+
+
+def test_reused_id_of_a_cancelled_task__shows_how_the_new_task_has_ended(lab, monkeypatch):
+    monkeypatch.setattr(task_tracker, "BLOCKING_LOOKUP_S", TIMEOUT_S)
+    for error in (TaskRevokedError, WorkerLostError, TaskRevokedError):
+        result = lab.task("add", 1, 2).apply_async(task_id="order-42")
+        if error is WorkerLostError:
+            lose_worker(lab)
+        else:
+            lab.queue().cancel(result.id)
+        with pytest.raises(error) as raised:
+            result.get(2)
+        assert not isinstance(raised.value, TaskGone)
 
 
 def test_task_that_can_still_run__is_not_reported_as_gone(lab, monkeypatch):

@@ -183,6 +183,14 @@ def test_purge__ends_the_wait(site, is_sender):
     assert raised.value.status.state == "deleted"
 
 
+def test_purged_message__is_reported_by_the_first_short_wait(site, monkeypatch):
+    monkeypatch.setattr("dss.client.sync.task_tracker.BLOCKING_LOOKUP_S", TIMEOUT_S)
+    message = site.send("task", "return")
+    site.queue.purge()
+    with pytest.raises(TaskGone, match="deleted"):
+        site.result(message, 0.1)
+
+
 def test_message_that_can_still_run__is_not_reported_as_gone(site):
     rerun = site.send("task", "return")
     site.queue.purge()

@@ -2,7 +2,8 @@
 
 Their results are in a backend, where nothing is stored for a task that was purged. The caller
 therefore also follows the task in its queue (queues/task_waiting.py). That runs in the background,
-so that slow or unavailable queue nodes never delay a result.
+so that slow or unavailable queue nodes never delay a result. Only a caller that is about to time
+out waits briefly for the lookups, because it could otherwise miss an end that happened long ago.
 
 Only a positive end counts. An unknown id may belong to a workflow's step that is not sent yet.
 
@@ -13,7 +14,7 @@ checks that once before it reports either, with a short timeout.
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import nsmallest
@@ -65,6 +66,8 @@ class _Task:
     """When to follow the task again, or to report its `end`."""
     lookups: int = 0
     end: TaskStatus | None = None
+    located: asyncio.Event | None = None
+    """Is set once the latest follower has the task's current status."""
     is_pending: bool = False
     """True if the task was waiting or running at its send or its last lookup."""
     has_succeeded: bool = False
@@ -92,6 +95,7 @@ class TaskTracker:
         self._tasks = OrderedDict[str, _Task]()
         self._followers = TaskSet()
         self._may_block_at_s = 0.0
+        self._may_delay_timeout_at_s = 0.0
 
     def __contains__(self, task_id: str) -> bool:
         return task_id in self._tasks
@@ -129,7 +133,7 @@ class TaskTracker:
         return task
 
     def find_end(
-        self, task_ids: Iterable[str], queues: Sequence[str]
+        self, task_ids: Iterable[str], queues: Sequence[str], *, is_last: bool = False
     ) -> tuple[str, TaskStatus] | None:
         """Return the id and status of a task that has ended, or start to follow the tasks.
 
@@ -137,35 +141,72 @@ class TaskTracker:
 
         Args:
             queues: the queues that may have the tasks.
+            is_last: the caller times out next, so wait for the lookups, and skip `GRACE_S`.
         """
+        tasks = {task_id: self._task(task_id) for task_id in islice(task_ids, WATCHED_MAX)}
         now_s = monotonic()
-        due = []
-        for task_id in islice(task_ids, WATCHED_MAX):
-            task = self._tasks.get(task_id) or self._add(task_id, _Task())
-            if task.due_s > now_s:
-                continue
+        due = {task_id: task for task_id, task in tasks.items() if task.due_s <= now_s}
+        if (found := self._confirmed_end(due, queues)) is not None:
+            return found
+        self._start_followers(due, queues)
+        if not is_last:
+            return None
+        self._await_lookups(tasks.values())
+        return self._confirmed_end(tasks, queues)
+
+    def _task(self, task_id: str) -> _Task:
+        return self._tasks.get(task_id) or self._add(task_id, _Task())
+
+    def _confirmed_end(
+        self, tasks: Mapping[str, _Task], queues: Sequence[str]
+    ) -> tuple[str, TaskStatus] | None:
+        """Return the first end that a follower has seen, unless the task has been run again."""
+        for task_id, task in tasks.items():
             if (end := task.end) is not None:
-                # The task may have been run again since it ended.
-                latest = self._current_status(task_id, task, queues)
+                latest = self.current_status(task_id, queues)
                 if latest is None or latest.state == TaskState.UNKNOWN or self._is_end(latest):
                     return task_id, end
                 task.end = None
-            due.append((task_id, task))
-        chosen = nsmallest(STARTS_MAX, due, key=lambda pair: pair[1].due_s)
+        return None
+
+    def _start_followers(self, due: Mapping[str, _Task], queues: Sequence[str]) -> None:
+        chosen = nsmallest(STARTS_MAX, due.items(), key=lambda pair: pair[1].due_s)
         for _, task in chosen:
-            task.due_s = now_s + 2 * FOLLOW_S
+            task.due_s = monotonic() + 2 * FOLLOW_S
 
         async def start(client: Client) -> None:
             for task_id, task in chosen:
-                self._followers.spawn(self._follow(client, task_id, task, queues), "dss-task-wait")
+                task.located = asyncio.Event()
+                follower = self._follow(client, task_id, task, queues, task.located)
+                self._followers.spawn(follower, "dss-task-wait")
 
         if chosen:
             with suppress(DssError):
                 self._client.run(start)
-        return None
+
+    def _await_lookups(self, tasks: Iterable[_Task]) -> None:
+        """Wait briefly until the followers of some tasks have their current statuses."""
+        events = [task.located for task in tasks if task.located and not task.located.is_set()]
+        if not events or monotonic() < self._may_delay_timeout_at_s:
+            return
+
+        async def wait(_: Client) -> None:
+            async with asyncio.timeout(BLOCKING_LOOKUP_S):
+                for event in events:
+                    await event.wait()
+
+        try:
+            self._client.run(wait)
+        except DssError, TimeoutError:
+            self._may_delay_timeout_at_s = monotonic() + OUTAGE_S
 
     async def _follow(
-        self, client: Client, task_id: str, task: _Task, queues: Sequence[str]
+        self,
+        client: Client,
+        task_id: str,
+        task: _Task,
+        queues: Sequence[str],
+        located: asyncio.Event,
     ) -> None:
         delay_s = LOOKUP_BACKOFF.delay_s(task.lookups)
         task.lookups += 1
@@ -173,6 +214,7 @@ class TaskTracker:
             status = await _locate(client, task_id, task, queues)
             if status.state in UNDECIDED or status.state == TaskState.MOVED:
                 task.is_pending = True
+                located.set()
                 queue = requests_of(client.queue(task.queue))
                 found = await wait_for_end(queue, _named(task_id), FOLLOW_S)
                 task.queue, status = found.queue, status_of(found.body)
@@ -188,6 +230,7 @@ class TaskTracker:
             pass
         finally:
             task.due_s = monotonic() + delay_s
+            located.set()
 
     def is_redriven(self, task_id: str, queues: Sequence[str]) -> bool:
         """Return True if a task's message is in its queue again, so that its failure is outdated.
@@ -197,8 +240,8 @@ class TaskTracker:
         Args:
             queues: the queues that may have the task.
         """
-        task = self._tasks.get(task_id) or self._add(task_id, _Task())
-        if (status := self._current_status(task_id, task, queues)) is None:
+        task = self._task(task_id)
+        if (status := self.current_status(task_id, queues)) is None:
             return False
         if status.state != TaskState.RUNNING:
             task.running_since_s = math.inf
@@ -208,10 +251,9 @@ class TaskTracker:
         task.running_since_s = min(task.running_since_s, monotonic())
         return monotonic() < task.running_since_s + GRACE_S
 
-    def _current_status(
-        self, task_id: str, task: _Task, queues: Sequence[str]
-    ) -> TaskStatus | None:
+    def current_status(self, task_id: str, queues: Sequence[str]) -> TaskStatus | None:
         """Look a task up while the caller waits. Return None if the nodes do not respond soon."""
+        task = self._task(task_id)
 
         async def look_up(client: Client) -> TaskStatus:
             async with asyncio.timeout(BLOCKING_LOOKUP_S):
