@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.levels import FEATURE_LEVEL, TASK_RECORDS_LEVEL
+from dss.base.task_formats import OUTBOX_HEADER, OUTBOX_HOLD_HEADER
 from dss.base.task_ids import RETRY_HEADER
 from dss.server.common.internal_limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result, Wake
@@ -78,6 +79,7 @@ from dss.server.core.queues.records import CAUSES, WORKER_LOST_REASON
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.restores import QUEUE_RESTORES_MAX
 from dss.server.core.queues.settlements import DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
+from dss.server.core.queues.unique import unique_hash
 from simulation.queueing.history_model import ClockModel, ModelEntry, trim
 from simulation.queueing.queue_model import (
     ModelDeadLetter,
@@ -265,6 +267,9 @@ class PartitionModel:
             elif isinstance(command, Redrive) and self._has_limited_target(command):
                 self.counts["limited_targets"] += 1
                 assert status == 409, f"{command}: {status}, and the target is limited"
+            elif isinstance(command, SendWithOptions) and self._has_second_rerun(command):
+                self.counts["reruns_refused"] += 1
+                assert status == 409, f"{command}: {status}, and the task has not ended"
             else:
                 expected = _EXPECTED[type(command)](self, self.queues[command.queue], command)
                 assert (status, body) == (200, expected), f"{command}: {body}, not {expected}"
@@ -284,6 +289,17 @@ class PartitionModel:
     def _has_limited_target(self, command: Redrive) -> bool:
         target = command.to or command.queue
         return target != command.queue and self.queues[target].settings.has_flow_control
+
+    def _has_second_rerun(self, command: SendWithOptions) -> bool:
+        """Return True if a rerun is no retried request, and its task has an unfinished message."""
+        queue = self.queues[command.queue]
+        for item in command.messages:
+            task = task_of(item.message.headers) if item.is_rerun else None
+            if task is None or any(self._sent_with(queue, one) for one in self._dedup_ids(item)):
+                continue
+            if any(one.task and one.task.key == task.key for one in queue.messages.values()):
+                return True
+        return False
 
     def _fire_timers(self) -> None:
         """Fire a limited number of due timers, in order of time and then of sequence number."""
@@ -602,20 +618,26 @@ class PartitionModel:
 
     def _restore(self, queue: QueueModel, command: Restore) -> Restored:
         before, entries = self._newest, 0
+        cancelled = 0
         history = () if queue.settings.history_ms is None else command.history
         for item in sorted([*command.messages, *history], key=lambda item: item.position):
             if item.position <= queue.restores.get(command.id, 0):
                 self.counts["restore_retries"] += 1
                 continue
             queue.restores[command.id] = item.position
-            if isinstance(item, RestoredEntry):
+            if item.is_cancelled and self.has_records:
+                self.counts["restores_of_cancelled"] += 1
+                cancelled += 1
+            elif isinstance(item, RestoredEntry):
                 self._restore_entry(queue, item)
                 entries += 1
             else:
                 self._restore_one(queue, item)
         queue.restores = dict(list(queue.restores.items())[-QUEUE_RESTORES_MAX:])
         added, position = self._newest - before - entries, queue.restores.get(command.id, 0)
-        return Restored(added, position, len(queue.messages), len(queue.dead), entries)
+        return Restored(
+            added, position, len(queue.messages), len(queue.dead), entries, cancelled=cancelled
+        )
 
     def _restore_entry(self, queue: QueueModel, item: RestoredEntry) -> None:
         self.counts["restored_entries"] += 1
@@ -738,25 +760,43 @@ class PartitionModel:
     def _send_with_options(self, queue: QueueModel, command: SendWithOptions) -> SentWithOptions:
         sequences, duplicates = [], []
         for position, item in enumerate(command.messages):
-            known = queue.ids.get(item.dedup_id or "")
-            if known and known[1] > self.now_ms - queue.settings.dedup_window_ms:
-                self._merge(queue, item, known[0])
-                sequences.append(known[0])
-                duplicates.append(position)
-                continue
+            unused_ids, survivor = [], None
+            for dedup_id in self._dedup_ids(item):
+                if survivor := self._sent_with(queue, dedup_id):
+                    break
+                unused_ids.append(dedup_id)
             unique_id = item.unique_id if isinstance(command, SendUnique) else None
-            if unique_id and (waiting := self._find_waiting(queue, unique_id)):
-                self._merge(queue, item, waiting)
-                sequences.append(waiting)
+            if unique_id and not survivor:
+                survivor = self._find_waiting(queue, unique_id)
+            self.counts["outbox_holds"] += OUTBOX_HOLD_HEADER in (item.message.headers or {})
+            if survivor:
+                self._merge(queue, item, survivor)
+                sequences.append(survivor)
                 duplicates.append(position)
             else:
                 sequences.append(self._add(queue, item))
                 queue.messages[sequences[-1]].unique_id = unique_id
                 self._arrive(queue, sequences[-1])
-            if item.dedup_id is not None:
-                queue.ids[item.dedup_id] = (sequences[-1], self.now_ms)
+            for dedup_id in reversed(unused_ids):
+                queue.ids[dedup_id] = (sequences[-1], self.now_ms)
         self.counts["duplicates"] += len(duplicates)
         return SentWithOptions(tuple(sequences), tuple(duplicates))
+
+    def _dedup_ids(self, item: MessageWithOptions) -> list[str]:
+        """Return the ids by which a send is a duplicate. That of an outbox's row comes first."""
+        if item.dedup_id is None:
+            return []
+        headers = item.message.headers or {}
+        row_id = headers.get(OUTBOX_HOLD_HEADER) or headers.get(OUTBOX_HEADER)
+        if not self.has_records or row_id in (None, item.dedup_id):
+            return [item.dedup_id]
+        of_row = unique_hash(f"{row_id} {item.dedup_id}").hex()
+        return [of_row] if OUTBOX_HOLD_HEADER in headers else [of_row, item.dedup_id]
+
+    def _sent_with(self, queue: QueueModel, dedup_id: str) -> int | None:
+        """Return the sequence number that an id has got within the deduplication window."""
+        sequence, sent_ms = queue.ids.get(dedup_id, (None, 0))
+        return sequence if sent_ms > self.now_ms - queue.settings.dedup_window_ms else None
 
     def _find_waiting(self, queue: QueueModel, unique_id: str) -> int | None:
         """Return the sequence number of the message into which a send is merged, or None."""

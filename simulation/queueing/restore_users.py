@@ -58,7 +58,7 @@ def restorer(load: QueueWorkload) -> User:
             yield rng.uniform(1.0, 100.0)
         for item in items[:done]:
             copies = load.model.restored_bodies[item.message.body]
-            may_be_skipped = item.unique_hash or _may_be_entry(item)
+            may_be_skipped = item.unique_hash or item.is_cancelled or _may_be_entry(item)
             assert copies == 1 or (may_be_skipped and not copies), f"{copies} copies of {item}"
 
 
@@ -101,4 +101,5 @@ def _item(load: QueueWorkload, position: int) -> RestoredMessage:
         priority=priority,
         tries=rng.choice([0, 0, 1, 3]),
         uncounted=rng.randrange(2),
+        is_cancelled=position == 6 and priority > 0,
     )

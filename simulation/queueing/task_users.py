@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import asdict, replace
 
 from dss.base.levels import TASK_RECORDS_LEVEL
+from dss.base.task_formats import OUTBOX_HEADER, OUTBOX_HOLD_HEADER
 from dss.base.task_ids import ID_HEADER, KIND_HEADER, RETRY_HEADER, TaskKind, task_key
 from dss.server.core.queues.commands import (
     Ack,
@@ -143,7 +144,8 @@ def sender(load: QueueWorkload) -> User:
         if queue is None or len(load.model.queues[queue].messages) > users.WAITING_MAX:
             continue
         headers = _headers(rng)
-        if sent and rng.random() < 0.3:
+        is_repeated = bool(sent) and rng.random() < 0.3
+        if is_repeated:
             queue, headers = rng.choice(sent[-20:])
         sent.append((queue, headers))
         item = MessageWithOptions(
@@ -152,7 +154,20 @@ def sender(load: QueueWorkload) -> User:
             dedup_id=rng.choice([None, None, f"merged-{len(sent) // 6}"]),
             unique_id=rng.choice(flow_users.UNIQUE_IDS),
         )
-        yield SendUnique(queue, 1, (item,))
+        if is_repeated and len(sent) % 2:
+            yield SendUnique(queue, 1, (replace(item, unique_id=None, is_rerun=True),))
+        elif item.dedup_id and len(sent) % 3 == 0:
+            yield from _relay_and_hold(load, queue, item)
+        else:
+            yield SendUnique(queue, 1, (item,))
+
+
+def _relay_and_hold(load: QueueWorkload, queue: str, item: MessageWithOptions) -> User:
+    """Send an outbox's row as both its relay and its cancellation do, in either order."""
+    headers = item.message.headers or {}
+    for name in load.rng.sample([OUTBOX_HEADER, OUTBOX_HOLD_HEADER], 2):
+        message = Message(load.next_body(), headers=headers | {name: headers[ID_HEADER]})
+        yield SendUnique(queue, 1, (replace(item, message=message),))
 
 
 def worker(load: QueueWorkload) -> User:

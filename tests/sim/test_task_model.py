@@ -19,7 +19,8 @@ RULES = {
     "aliases_to_rows", "aliases_to_records", "pages", "pages_dropped", "optional_trims",
     "cancelled_before_start", "retries_cancelled", "retries_accepted", "tombstones_removed",
     "HoldDeliveries", "at_most_once_expired", "at_most_once_nacked", "late_acks",
-    "late_acks_of_letters", "late_rejects", "late_refused",
+    "late_acks_of_letters", "late_rejects", "late_refused", "reruns_refused", "outbox_holds",
+    "restores_of_cancelled",
 }  # fmt: skip
 
 

@@ -422,3 +422,56 @@ def test_task_ids_and_results__return_with_the_queue_or_the_cluster(nodes, cli, 
 
     with started(tmp_path / "new", (1, 1, 0), cli.backup, PARTITIONS="4") as new:
         check_restored_tasks(new, "tasks")
+
+
+def send_task(nodes, queue, task_id):
+    headers = {"dss-task-id": task_id, "dss-task": "worker 0 resize"}
+    return nodes.call("POST", f"{queue}/messages", {"body": task_id, "headers": headers})["id"]
+
+
+@pytest.mark.parametrize("partitions", [1, 4])
+def test_tasks_cancelled_since_the_backup__are_skipped_but_other_ended_ones_return(
+    nodes, cli, partitions
+):
+    queue = f"cancelled-{partitions}"
+    nodes.fill(queue, [], partitions=partitions)
+    send_task(nodes, queue, "retried")
+    [retried] = nodes.receive(queue)
+    send_task(nodes, queue, "done")
+    [done] = nodes.receive(queue)
+    for task_id in ("purged", "cancelled"):
+        send_task(nodes, queue, task_id)
+    plain = nodes.call("POST", f"{queue}/messages", {"body": "plain"})["id"]
+    cli.back_up()
+    for task_id in ("cancelled", plain):
+        nodes.call("POST", f"{queue}/tasks/cancel", {"id": task_id})
+    nodes.call("POST", f"{queue}/purge", {})
+    nodes.call("POST", f"{queue}/ack", {"receipt": done["receipt"], "outcome": "succeeded"})
+    send_task(nodes, queue, "retried")
+    nodes.call("POST", f"{queue}/ack", {"receipt": retried["receipt"], "outcome": "retried"})
+    nodes.receive(queue)
+    nodes.call("POST", f"{queue}/tasks/cancel", {"id": "retried", "wait_ms": 0})
+
+    def restore(*words):
+        result = cli.restore(queue, "--append", *words)
+        return result["added"], result["skipped"], result.get("cancelled")
+
+    assert restore() == (2, 3, 3)
+    assert sorted(bodies(nodes.drain(queue))) == ["done", "purged"]
+    assert restore() == (0, 5, 0)
+    assert restore("--again") == (2, 3, 3)
+    assert restore("--as", f"{queue}-copy") == (5, 0, 0)
+
+
+def test_task_sent_again_after_its_cancellation__is_restored_behind_its_history(
+    nodes, cli, monkeypatch
+):
+    nodes.fill("reused", [], history_ms=3_600_000)
+    send_task(nodes, "reused", "order-42")
+    nodes.call("POST", "reused/tasks/cancel", {"id": "order-42"})
+    send_task(nodes, "reused", "order-42")
+    cli.back_up()
+    nodes.call("DELETE", "reused")
+    monkeypatch.setattr(queue_restore, "BATCH_BYTES", 1)
+    assert cli.restore("reused")["history_added"] == 1
+    assert bodies(nodes.drain("reused")) == ["order-42"]

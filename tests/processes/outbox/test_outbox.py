@@ -359,6 +359,45 @@ def test_cancel__wins_against_a_relay_that_has_read_the_row(play, monkeypatch):
     play(scenario)
 
 
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+@pytest.mark.parametrize("is_read", [False, True], ids=["unread", "read by a relay"])
+@pytest.mark.parametrize("other", ["sent", "earlier row", "later row"])
+@pytest.mark.parametrize(
+    ("option", "partitions"), [("unique_id", 1), ("dedup_id", 1), ("dedup_id", 4)]
+)
+def test_cancel_of_a_pending_row__spares_a_task_with_the_same_id(
+    play, monkeypatch, option, partitions, other, is_read
+):
+    due = table.Table.due
+
+    async def scenario(site):
+        await site.queue.create(partitions=partitions)
+        task = site.echo.with_options(**{option: "v"})
+        if other != "later row":
+            kept = await (task.send("kept") if other == "sent" else site.commit(task, "kept"))
+        cancelled = await site.commit(task, "cancelled")
+        if other == "later row":
+            kept = await site.commit(task, "kept")
+        statuses = []
+
+        async def cancel_after_read(self, excluded):
+            rows = await due(self, excluded)
+            if not statuses:
+                statuses.append(await site.echo.cancel(cancelled))
+            return rows
+
+        if is_read:
+            monkeypatch.setattr(table.Table, "due", cancel_after_read)
+        else:
+            statuses.append(await site.echo.cancel(cancelled))
+        await run_until_empty(site.worker)
+        assert (site.ran, await site.echo.result(kept)) == (["kept"], "kept")
+        statuses.append(await site.echo.status(cancelled))
+        assert [status.state for status in statuses] == ["cancelled", "cancelled"]
+
+    play(scenario)
+
+
 @pytest.mark.parametrize(
     ("options", "due_s"),
     [({}, 60), ({"delay": 3_600}, 3_600), ({"at": time.time() + 90_000}, None), ({"ttl": 50}, 50)],

@@ -40,6 +40,12 @@ class _Batch(NamedTuple):
     history: list[msgspec.Raw]
 
 
+class _Sent(NamedTuple):
+    added: int
+    history_added: int
+    cancelled: int
+
+
 def restore(args: argparse.Namespace) -> int:
     """Restore one queue from a backup into the running cluster."""
     saved = SavedQueue(open_backup(args.source), args.queue)
@@ -65,7 +71,9 @@ def restore(args: argparse.Namespace) -> int:
     try:
         if saved.key_settings and settings.fair and (args.again or not status.position):
             target.add_key_settings(saved.key_settings)  # First, so that a paused key runs nothing.
-        added, history_added = _send(saved, large, target, status, settings.history_ms, args.again)
+        added, history_added, cancelled = _send(
+            saved, large, target, status, settings.history_ms, args.again
+        )
         records_added = (
             _send_records(saved, target, status, total + history, args.again) if records else 0
         )
@@ -74,14 +82,16 @@ def restore(args: argparse.Namespace) -> int:
         message = f"the restore of {name!r} is incomplete: {error}. {advice}"
         raise CliError(message, error.exit_code, error.code) from error
     counts = {"messages": total - dead, "dead": dead, "added": added, "skipped": total - added}
-    counts |= {"history": history, "history_added": history_added}
+    counts |= {"cancelled": cancelled, "history": history, "history_added": history_added}
     counts |= {"records": records, "records_added": records_added}
     lines = [
         f"in {backup}: messages {total - dead:,}, dead letters {dead:,}",
         f"restored {added:,} into {name}",
     ]
-    if added < total:
-        lines.append(f"skipped {total - added:,}, which the queue still holds or got earlier")
+    if known := total - added - cancelled:
+        lines.append(f"skipped {known:,}, which the queue still holds or got earlier")
+    if cancelled:
+        lines.append(f"skipped {cancelled:,} cancelled since the backup; --as OTHER restores them")
     if history:
         lines.append(f"history: restored {history_added:,} of {history:,} entries")
     if history_added < history and settings.history_ms is not None:
@@ -170,8 +180,8 @@ def _send(
     status: RestoreStatus,
     history_ms: int | None,
     again: bool,
-) -> tuple[int, int]:
-    """Send what earlier runs have not stored. Return how many messages and entries were added."""
+) -> _Sent:
+    """Send what earlier runs have not stored, and return the counts."""
     rounds, reached = divmod(status.position, ROUND_POSITIONS)
     if again and status.position:
         rounds, reached = rounds + 1, 0
@@ -195,12 +205,13 @@ def _send(
     for chunk in _with_progress(large.chunks(done), "parts of large messages restored"):
         target.add_chunk(chunk)
     remaining = islice(_with_progress(saved, "messages restored"), done, None)
-    added = history_added = 0
+    added = history_added = cancelled = 0
     for batch in _batches(remaining, encode):
         result = target.add(status.incarnation, batch.messages, batch.history)
         added += result.added
         history_added += result.history_added
-    return added, history_added
+        cancelled += result.cancelled
+    return _Sent(added, history_added, cancelled)
 
 
 def _send_records(

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import TASK_SEARCH_MS
+from dss.base.task_ids import is_outbox_id
 from dss.base.task_states import TaskState
 from dss.cli.common.http import CliError, query
 from dss.cli.common.json_bodies import dumps
@@ -68,12 +69,16 @@ def ending(args: argparse.Namespace, status: Status) -> str:
 
 
 def unknown_task(args: argparse.Namespace) -> CliError:
-    return CliError(
+    message = (
         f'queue "{args.queue}" knows no task with the id {args.id}. Check the queue and the id. '
-        "An ended task is remembered for ten minutes, or as long as its result or history entry",
-        EXIT_FAILED,
-        "unknown_task",
+        "An ended task is remembered for ten minutes, or as long as its result or history entry"
     )
+    if is_outbox_id(args.id[:32]):  # A Django task's id may continue with its queue's tag.
+        message += (
+            ". The task may also be an outbox's row that is not relayed yet: look it up in the "
+            "outbox's table, or call the task's status or cancel in your application"
+        )
+    return CliError(message, EXIT_FAILED, "unknown_task")
 
 
 def state_of(status: Status) -> str:

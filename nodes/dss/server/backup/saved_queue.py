@@ -151,7 +151,8 @@ class SavedQueue:
             if row.state == ENDED:
                 yield SavedEntry(_entry(row, item), machine.partition, 0)
             else:
-                yield SavedMessage(item, machine.partition, row.visible_at_ms)
+                sent_at_ms = max(1, machine.unix_clock.unix_ms(row.sent_ms, row.sequence))
+                yield SavedMessage(item, machine.partition, row.visible_at_ms, sent_at_ms)
 
     def _read_file(self, part: Part, sequence: int) -> Payloads:
         """Return the payloads of the file that holds a message."""

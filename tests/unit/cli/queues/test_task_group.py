@@ -9,7 +9,14 @@ from datetime import UTC, datetime
 
 import pytest
 
-from dss.base.task_ids import ID_HEADER, KIND_HEADER, TaskKind, new_task_id
+from dss.base.task_ids import (
+    DIRECT_ORIGIN,
+    ID_HEADER,
+    KIND_HEADER,
+    OUTBOX_ORIGIN,
+    TaskKind,
+    new_task_id,
+)
 from dss.cli.main import build_parser, main
 from dss.server.core.queues.commands import SetClock
 from helpers.fakes.http_node import dss as run_on
@@ -408,3 +415,17 @@ def test_queue_cancel__fails_if_the_task_has_just_succeeded(serve, capsys):
     node = serve({CANCEL: (200, TASK | {"state": "succeeded"})})
     assert run_on(node, "queue", "cancel", "jobs", "0-1") == 1
     assert "has ended as succeeded" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("options", [(), ("--history", "600")], ids=["plain", "history"])
+def test_unknown_id__error_names_only_the_causes_that_can_apply(with_jobs, options):
+    async def scenario(jobs):
+        for name in ("status", "cancel"):
+            for origin in (DIRECT_ORIGIN, OUTBOX_ORIGIN):
+                _, _, err = await jobs.dss("task", name, new_task_id(origin))
+                assert ("outbox" in err) == (origin == OUTBOX_ORIGIN)
+        _, _, err = await jobs.dss("task", "rerun", new_task_id())
+        assert "Check the id" in err
+        assert ("give the queue a history" in err) == (not options)
+
+    with_jobs(scenario, *options)

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.task_formats import cut_task_text
+from dss.base.task_formats import OUTBOX_HEADER, OUTBOX_HOLD_HEADER, cut_task_text
 from dss.base.task_states import TaskState
 from dss.client.client import Client
 from dss.client.queues import task_lookups
@@ -23,7 +23,7 @@ async def hold(outbox: OutboxBase, row: Row, client: Client) -> None:
     """Keep a pending row's task from starting, so that it can be cancelled.
 
     A relay may already have read the row, so changing the row would not be enough. This sends the
-    message first, with a delay. The `dedup_id` then discards one of the two.
+    message first, with a delay. The queue then discards one of the two.
     """
     queue = client.queue(row.queue)
     await task_lookups.check_may_cancel(requests_of(queue), row.id)
@@ -32,6 +32,7 @@ async def hold(outbox: OutboxBase, row: Row, client: Client) -> None:
     items = list(outgoing([row._replace(error=row.error or "")], outcomes))
     for item in items:
         _delay(item.arguments)
+        _isolate(item.arguments, row.id)
     await forward(queue, items, outbox._worker, outcomes)
     if outcomes.sent or outcomes.expired:
         await outcomes.save()
@@ -45,6 +46,16 @@ def _delay(arguments: dict[str, Any]) -> None:
     if arguments.get("at_ms", 0) < now_ms() + hold_ms:
         arguments.pop("at_ms", None)
         arguments["delay_ms"] = max(hold_ms, arguments.get("delay_ms", 0))
+
+
+def _isolate(arguments: dict[str, Any], row_id: str) -> None:
+    """Keep a message from being merged with another task, which its cancellation would hit."""
+    arguments.pop("unique_id", None)
+    # The application's `dedup_id` stays, because it selects the partition that a relay sends to.
+    if arguments["dedup_id"] != row_id:
+        headers = {**arguments["headers"], OUTBOX_HOLD_HEADER: row_id}
+        headers.pop(OUTBOX_HEADER, None)
+        arguments["headers"] = headers
 
 
 def describe_row(row: Row) -> dict[str, Any]:

@@ -246,6 +246,10 @@ class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=Fal
     dedup_id: DedupId | None = None
     unique_id: DedupId | None = None
     """Valid only in `SendUnique`, because an older release would ignore the field."""
+    is_rerun: bool = False
+    """If true, the send is refused while the partition has an unfinished message of the same task.
+    Below feature level 8, no message has a task id, so the field has no effect.
+    """
 
 
 class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -345,6 +349,10 @@ class RestoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, gc=False)
     """`Failure.incarnation`, if the message was moved to this queue after failing in another."""
     aliases: TaskKeys = ()
     """The sends that were merged into this message. The field is ignored below feature level 8."""
+    is_cancelled: bool = False
+    """True if the proposer has found the task cancelled since the backup, so that only `position`
+    counts. The field is ignored below feature level 8.
+    """
 
 
 class RestoredEntry(RestoredMessage, frozen=True, omit_defaults=True, gc=False, kw_only=True):
@@ -894,6 +902,8 @@ class Restored(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     dead: int
     history_added: int = 0
     records_added: int = 0
+    cancelled: int = 0
+    """How many messages were skipped for `is_cancelled`."""
 
 
 class Marked(msgspec.Struct, frozen=True, gc=False):

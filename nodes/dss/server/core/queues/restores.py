@@ -58,12 +58,15 @@ class Restores(Sends):
             return self._wrong_incarnation(command)
         self._allocate(queue)
         position, new = queue.restores.get(command.id, 0), []
+        cancelled = 0
         history = command.history if queue.settings.history_ms is not None else ()
         # The lookup of a retried task relies on its later messages having higher sequence numbers.
         for item in merge(command.messages, history, key=attrgetter("position")):
             if item.position > position:
                 position = item.position
-                if not self._holds(queue, item):
+                if item.is_cancelled and self.level >= TASK_RECORDS_LEVEL:
+                    cancelled += 1
+                elif not self._holds(queue, item):
                     new.append(replace(item, report=self._storable(item.report)))
         first = self._sequence + 1
         for state, items in groupby(new, _state):
@@ -75,7 +78,12 @@ class Restores(Sends):
         self.effort += ROW_EFFORT * (len(command.messages) + len(history))
         ended = sum(isinstance(item, RestoredEntry) for item in new)
         return 200, Restored(
-            len(new) - ended, position, len(queue.messages), len(queue.dead), ended
+            len(new) - ended,
+            position,
+            len(queue.messages),
+            len(queue.dead),
+            ended,
+            cancelled=cancelled,
         )
 
     def _restore_records(self, command: RestoreRecords) -> Result:

@@ -7,6 +7,7 @@ from typing import Final
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL, TASK_RECORDS_LEVEL
 from dss.base.limits import DEDUP_IDS_MAX, PARTITION_BYTES_MAX, PARTITION_MESSAGES_MAX
+from dss.base.task_formats import OUTBOX_HEADER, OUTBOX_HOLD_HEADER
 from dss.base.task_ids import RETRY_HEADER
 from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
@@ -74,6 +75,28 @@ def _option_columns(items: Sequence[MessageWithOptions]) -> _Columns:
     return {}
 
 
+def _has_unfinished_run(queue: Queue, message: Message) -> bool:
+    """Return True if another message of the same task waits or is leased."""
+    task = task_of(message)
+    return task is not None and next(queue.messages.with_key(task[0]), None) is not None
+
+
+def _outbox_dedup_ids(item: MessageWithOptions) -> tuple[str | None, str | None]:
+    """Return the `dedup_id` that applies to an outbox's message, and an id that only its row has.
+
+    A relay and a cancellation may both send a row, and only the first may count. The application's
+    `dedup_id` cannot decide that, because the cancellation would then hit other tasks that have it.
+    """
+    headers = item.message.headers or {}
+    is_hold = OUTBOX_HOLD_HEADER in headers
+    row_id = headers[OUTBOX_HOLD_HEADER if is_hold else OUTBOX_HEADER]
+    if item.dedup_id in (None, row_id):
+        return item.dedup_id, None
+    # A rerun copies the header, but has another `dedup_id`, and must not be dropped.
+    row_dedup_id = unique_hash(f"{row_id} {item.dedup_id}").hex()
+    return None if is_hold else item.dedup_id, row_dedup_id
+
+
 class Sends(Partition):
     """The handlers for send, withdraw and purge, including deduplication and capacity checks."""
 
@@ -105,10 +128,21 @@ class Sends(Partition):
         new: list[MessageWithOptions] = []
         for position, item in enumerate(command.messages):
             dedup_id = item.dedup_id
+            row_dedup_id = None
             sequence, following = None, self._sequence + len(new) + 1
-            if dedup_id is not None:
+            headers = item.message.headers
+            is_row = headers and (OUTBOX_HEADER in headers or OUTBOX_HOLD_HEADER in headers)
+            if is_row and self.level >= TASK_RECORDS_LEVEL:
+                dedup_id, row_dedup_id = _outbox_dedup_ids(item)
+            if row_dedup_id is not None:
+                sequence = new_ids.get(row_dedup_id) or self._find_duplicate(queue, row_dedup_id)
+            is_new_row = sequence is None
+            if sequence is None and dedup_id is not None:
                 sequence = new_ids.get(dedup_id) or self._find_duplicate(queue, dedup_id)
             if sequence is None:
+                # Concurrent reruns have all found the task ended, so the log's order decides.
+                if item.is_rerun and _has_unfinished_run(queue, item.message):
+                    return problem(409, "not_ended", "the task has just been run again")
                 sequence = following
                 if item.unique_id is not None and isinstance(command, SendUnique):
                     digest = unique_hash(item.unique_id)
@@ -116,6 +150,8 @@ class Sends(Partition):
                     sequence = waiting or unique.setdefault(digest, following)
                 if dedup_id is not None:
                     new_ids[dedup_id] = sequence
+            if row_dedup_id is not None and is_new_row:
+                new_ids[row_dedup_id] = sequence
             if sequence == following:
                 new.append(item)
             else:

@@ -20,6 +20,7 @@ from dss.server.observe.resources import Resources, request_budget
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.admin.busiest_keys import BusiestKeys
+from dss.server.services.queues.admin.cancelled_tasks import CancelledTasks
 from dss.server.services.queues.admin.dead_letters import Group, Letters
 from dss.server.services.queues.admin.finished import Finished
 from dss.server.services.queues.admin.history import History, QueueSample
@@ -152,10 +153,13 @@ class QueueService:
         self._reconciler = Reconciler(view, partitions)
         self._view = view
         self.unix_ms = consensus.unix_ms
-        self.restorer = Restorer(partitions, view, self._registry, self._maintenance, self.unix_ms)
         requests = self.requests = requests or AdmissionControl()
         limit_requests(requests, self.capacity, lambda: len(view.queue_nodes))
         self.payloads = PayloadLoader(consensus, partitions.machines)
+        self._cancelled_tasks = CancelledTasks(transport, partitions, self.payloads)
+        self.restorer = Restorer(
+            partitions, view, self._registry, self._maintenance, self._cancelled_tasks, self.unix_ms
+        )
         self._receiver = Receiver(
             transport,
             partitions,
@@ -207,6 +211,7 @@ class QueueService:
         self._receiver.start()
         self._peeker.start()
         self._lookups.start()
+        self._cancelled_tasks.start()
         self.attempts.start()
         self.record_budget.start()
         self._upkeep.start()

@@ -7,6 +7,7 @@ from typing import Any, Final, overload
 import msgspec
 
 from dss.base.errors import Invalid, NotFound
+from dss.base.task_ids import ID_HEADER
 from dss.server.core.queues.commands import Delivered, Message, MessageWithOptions
 
 AnyMessage = Message | MessageWithOptions
@@ -19,7 +20,12 @@ def partition_key(message: AnyMessage) -> str | None:
     """
     if isinstance(message, Message):
         return message.key
-    return message.message.key if message.message.key is not None else message.dedup_id
+    content = message.message
+    if content.key is not None:
+        return content.key
+    if message.is_rerun and content.headers:  # All reruns of a task must meet in one partition.
+        return content.headers.get(ID_HEADER)
+    return message.dedup_id
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):

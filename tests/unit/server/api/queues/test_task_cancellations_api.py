@@ -1,6 +1,7 @@
 """The nodes complete cancellations and reruns of tasks that have an id."""
 
 import asyncio
+from uuid import uuid4
 
 import pytest
 
@@ -8,6 +9,7 @@ from dss.base.task_formats import NOTICE_HEADER, WORKFLOW_HEADER
 from dss.base.task_ids import RETRY_HEADER
 from dss.server.api.common.auth import Guard
 from dss.server.services.queues.tasks import bulk_cancellations
+from dss.server.services.queues.tasks.reruns import Reruns
 from helpers.in_process.task_jobs import HISTORY, with_jobs
 from helpers.inputs.token_specs import bearer_of, token_spec
 from helpers.waiting import until
@@ -135,6 +137,42 @@ def test_rerun__keeps_the_id_which_then_has_one_state_and_can_be_cancelled_again
     with_jobs(scenario, HISTORY | {"partitions": partitions})
 
 
+@partitions
+@pytest.mark.parametrize("has_dedup_ids", [False, True])
+@pytest.mark.parametrize("end", ["ack", "reject"])
+def test_simultaneous_reruns_on_all_nodes__one_wins_even_if_a_worker_has_its_copy(
+    monkeypatch, partitions, has_dedup_ids, end
+):
+    start = Reruns._start
+
+    async def scenario(jobs):
+        checked = asyncio.Barrier(3)
+        mutex = asyncio.Lock()
+        received = []
+
+        async def start_after_all_checks(*arguments):
+            await checked.wait()
+            async with mutex:
+                started = await start(*arguments)
+                received.append(await jobs.receive(wait_ms=5_000))
+                return started
+
+        def rerun(node):
+            dedup_id = uuid4().hex if has_dedup_ids else None
+            return jobs.setting.post("jobs/tasks/rerun", {"id": sent, "dedup_id": dedup_id}, node)
+
+        sent = await jobs.send_task()
+        received.append(await jobs.receive(wait_ms=5_000))
+        monkeypatch.setattr(Reruns, "_start", start_after_all_checks)
+        for _ in range(2):  # A rerun that has ended can be run again at once.
+            await jobs.post(end, receipt=received.pop()["receipt"])
+            responses = await asyncio.gather(*map(rerun, (1, 2, 3)))
+            codes = sorted(body.get("code", "") for _, body in responses)
+            assert (codes, len(received)) == (["", "not_ended", "not_ended"], 1)
+
+    with_jobs(scenario, HISTORY | {"partitions": partitions})
+
+
 def test_id_of_a_cancelled_waiting_task__can_be_reused_by_one_that_retries_in_any_partition():
     async def scenario(jobs):
         await jobs.send_indexed_celery("order-42", key="first")
@@ -228,3 +266,20 @@ def test_cancel_many__is_not_outrun_by_a_consumer_and_waits_for_the_leased_tasks
         assert (await jobs.receive(wait_ms=5_000))["id"] == later
 
     with_jobs(scenario, {"partitions": partitions})
+
+
+def test_hold_of_a_row__spares_other_tasks_but_obeys_the_queues_limit():
+    async def scenario(jobs):
+        def send(header, row_id):
+            message = {"body": 1, "dedup_id": "v", "headers": {header: row_id}}
+            return jobs.setting.post("jobs/messages", message)
+
+        relayed = (await send("dss-outbox-id", "a"))[1]["id"]
+        held = (await send("dss-outbox-hold", "b"))[1]["id"]
+        assert held != relayed
+        assert (await send("dss-outbox-hold", "c"))[1]["code"] == "queue_full"
+        await jobs.configure(max_length=10)
+        assert (await send("dss-outbox-hold", "a"))[1]["id"] == relayed
+        assert (await send("dss-outbox-id", "b"))[1]["id"] == held
+
+    with_jobs(scenario, {"max_length": 2})

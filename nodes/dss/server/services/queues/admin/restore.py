@@ -5,6 +5,7 @@ message's partition therefore depends on nothing that can change while the queue
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Annotated
 
@@ -26,7 +27,9 @@ from dss.server.core.queues.commands import (
 )
 from dss.server.core.queues.flow import limited_target
 from dss.server.core.queues.records import DEAD_QUEUE
+from dss.server.core.queues.task_rows import task_of
 from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.admin.cancelled_tasks import CancelledTasks, Subject
 from dss.server.services.queues.admin.maintenance import Maintenance
 from dss.server.services.queues.registry import Registry
 from dss.server.services.queues.replicas.partitions import Partitions
@@ -41,6 +44,8 @@ class SavedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     partition: Counter
     visible_at_ms: Counter
     """The Unix time at which the message's delay ends. If it is 0, `item.delay_ms` applies."""
+    sent_at_ms: Counter = 0
+    """The Unix time of the message's send. If it is 0, no cancellation applies to the message."""
 
 
 class SavedEntry(SavedMessage, frozen=True, array_like=True, gc=False):
@@ -88,6 +93,8 @@ class RestoreStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of entries that this request has added to the queue's history."""
     records_added: int = 0
     """The number of ended records that this request has added."""
+    cancelled: int = 0
+    """The number of messages that this request has skipped because their tasks were cancelled."""
 
 
 class Restorer:
@@ -99,18 +106,22 @@ class Restorer:
         view: MetadataView,
         registry: Registry,
         maintenance: Maintenance,
+        cancelled_tasks: CancelledTasks,
         unix_ms: Callable[[], int],
     ) -> None:
         self._partitions = partitions
         self._view = view
         self._registry = registry
         self._maintenance = maintenance
+        self._cancelled_tasks = cancelled_tasks
         self._unix_ms = unix_ms
 
     async def restore(self, queue: str, request: RestoreRequest) -> RestoreStatus:
         """Store a batch. After an error, the client must retry it before sending the next one."""
         entry = await self._entry(queue, request)
         self._maintenance.before_send(entry)
+        if request.messages and self._partitions.has_task_records:
+            request = replace(request, messages=await self._mark_cancelled(entry, request.messages))
         commands = self._record_commands(entry, request) or self._message_commands(entry, request)
         results = await asyncio.gather(
             *(self._submit(entry, partition, command) for partition, command in commands.items())
@@ -123,7 +134,41 @@ class Restorer:
             sum(result.dead for result in results),
             sum(result.history_added for result in results),
             sum(result.records_added for result in results),
+            sum(result.cancelled for result in results),
         )
+
+    async def _mark_cancelled(
+        self, entry: QueueEntry, messages: list[SavedMessage]
+    ) -> list[SavedMessage]:
+        """Mark the messages whose tasks were cancelled. A partition cannot read its own records."""
+        names = [self._name_of(saved) for saved in messages]
+        subjects = defaultdict[int, list[Subject]](list)
+        for name in filter(None, names):
+            if isinstance(name, bytes):  # A task's retry may have gone to any partition.
+                for partition in (*self._partitions.layout(entry), *entry.former_partitions):
+                    subjects[partition].append(name)
+            else:
+                partition, sequence = name
+                subjects[partition].append(sequence)
+        cancelled_at_ms = await self._cancelled_tasks.among(entry.name, subjects)
+        return [
+            # An older cancellation, as in a restored history, belongs to an earlier run of the id.
+            replace(saved, item=replace(saved.item, is_cancelled=True))
+            if name is not None and cancelled_at_ms.get(name, 0) > saved.sent_at_ms
+            else saved
+            for saved, name in zip(messages, names, strict=True)
+        ]
+
+    def _name_of(self, saved: SavedMessage) -> tuple[int, int] | bytes | None:
+        """Return a task's key, or else its message's id. A dead letter needs no lookup."""
+        item = saved.item
+        if item.dead or not saved.sent_at_ms:
+            return None
+        if (task := task_of(item.message)) is not None:
+            return task[0]
+        if item.original is None or saved.partition >= self._partitions.count:
+            return None
+        return saved.partition, item.original[0]
 
     def _message_commands(self, entry: QueueEntry, request: RestoreRequest) -> dict[int, Restore]:
         groups: dict[int, list[RestoredMessage]] = {}

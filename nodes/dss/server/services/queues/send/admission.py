@@ -21,6 +21,7 @@ from typing import Any, Final
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import GroupId, group_partition
 from dss.base.limits import MIB
+from dss.base.task_formats import OUTBOX_HOLD_HEADER
 from dss.base.task_ids import ID_HEADER, task_key
 from dss.server.common.internal_limits import NODE_OVERDRAFT_DIVISOR, NODE_SMALL_QUEUE_DIVISOR
 from dss.server.core.machine import Result
@@ -285,6 +286,7 @@ def _is_duplicate(
             machine.remembers(
                 command.queue, item.dedup_id, None if item.dedup_id else item.unique_id
             )
+            and OUTBOX_HOLD_HEADER not in (item.message.headers or ())
             for item in command.messages
         )
     )

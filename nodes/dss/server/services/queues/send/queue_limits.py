@@ -13,6 +13,7 @@ import msgspec
 
 from dss.base.errors import DssError, RemoteError
 from dss.base.limits import QUEUE_LENGTH_MAX
+from dss.base.task_formats import OUTBOX_HOLD_HEADER
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues import views
 from dss.server.core.queues.commands import MessageWithOptions, QueueSettings
@@ -82,6 +83,8 @@ class QueueLimits:
         ids: _DedupIds = {}
         for position, message in enumerate(messages):
             if isinstance(message, MessageWithOptions) and (message.dedup_id or message.unique_id):
+                if OUTBOX_HOLD_HEADER in (message.message.headers or ()):
+                    continue  # It is stored even if another task has its `dedup_id`.
                 partition = self._partitions.partition_for(entry, partition_key(message) or "")
                 item = (position, message.dedup_id, message.unique_id)
                 ids.setdefault(partition, []).append(item if message.unique_id else item[:2])

@@ -12,6 +12,7 @@ from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import Message, MessageWithOptions, SetTombstones
 from dss.server.core.queues.receipts import message_id
 from dss.server.core.queues.records import DEAD_HEADERS
+from dss.server.core.queues.task_rows import task_of
 from dss.server.services.queues.admin.items import UNREADABLE, PeekedItem
 from dss.server.services.queues.admin.management import Management
 from dss.server.services.queues.replicas.partitions import Partitions
@@ -54,7 +55,7 @@ class Reruns:
             if dedup_id and machine is not None and machine.remembers(entry.name, dedup_id):
                 return situation.id, None  # The response to this request was lost.
             raise Conflict("not_ended", f"the task is still {situation.state}")
-        item = _message_to_rerun(entry.name, situation)
+        item = _message_to_rerun(entry, situation)
         if (key := situation.stored.task_key) is not None and len(entry.layout) != 1:
             # The copy lifts the tombstone of its own partition, but its retries may go to any.
             await self._partitions.execute_for(entry, SetTombstones(entry.name, (key,), True))
@@ -85,7 +86,10 @@ class Reruns:
         if item.task is not None and item.task.framework in RETRY_BY_SENDING:
             headers[RERUN_HEADER] = str(self._partitions.unix_ms())
         message = Message(item.body, item.base64, headers or None, item.key)
-        copy = MessageWithOptions(message, priority=item.priority, dedup_id=dedup_id)
+        is_rerun = task_of(message) is not None
+        copy = MessageWithOptions(
+            message, priority=item.priority, dedup_id=dedup_id, is_rerun=is_rerun
+        )
         [outcome] = await self._send(queue, [copy])
         if outcome.status >= 400:
             raise RemoteError(outcome.status, outcome.body)
@@ -99,21 +103,21 @@ def _is_redriven(item: PeekedItem) -> bool:
     return item.state == "dead" and item.reason != AGE_LIMIT_REASON
 
 
-def _message_to_rerun(queue: str, situation: Situation) -> PeekedItem:
+def _message_to_rerun(entry: QueueEntry, situation: Situation) -> PeekedItem:
     """Return the message of an ended task. Raise Conflict if it cannot run again."""
+    queue = entry.name
     item = situation.item
+    advice = "To run ended tasks again, give the queue a history"
+    if entry.settings.history_ms is not None:
+        advice = "Its history has only the tasks that are within its age and size limits"
     if situation.state == TaskState.UNKNOWN:
         raise Conflict(
             "not_stored",
             f"queue {queue!r} has never had this task, or no longer has its message. Check the id. "
-            "To run ended tasks again, give the queue a history",
+            f"{advice}",
         )
     if item is None or item.headers == UNREADABLE.headers:
-        raise Conflict(
-            "not_stored",
-            f"queue {queue!r} no longer has the task's message. To run ended tasks again, give the "
-            "queue a history",
-        )
+        raise Conflict("not_stored", f"queue {queue!r} no longer has the task's message. {advice}")
     if situation.stored.holder != queue:
         raise Conflict(
             "moved", f"the task has moved to queue {situation.stored.holder!r}: redrive it there"
