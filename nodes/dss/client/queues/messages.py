@@ -32,7 +32,7 @@ class _Content(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def task_id(self) -> str | None:
-        """The id that the sender of a task has got. None for a plain message or a task of 0.4.0."""
+        """The id that the sender of a task has got. None if the message has no task id."""
         return self.headers.get(ID_HEADER)
 
     @property
