@@ -22,6 +22,7 @@ from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.core.machine import join_items
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.payloads import Payloads
+from dss.server.core.queues.unix_clock import UnixClock
 from dss.server.core.raft.messages import Configuration, Member
 from dss.server.engine.levels import refusal
 from dss.server.engine.ports import Admission
@@ -82,6 +83,8 @@ class World:
         self.settings = {"partitions": 8, **settings}
         self.configs: dict[str, NodeConfig] = {}
         self.list_nodes(locks, queues)
+        self._clock = UnixClock()
+        """Gives all partitions the same offset, so that their times are comparable."""
         self._ticker = self.loop.call_later(0.01, self._tick)
 
     def list_nodes(self, locks: int, queues: int) -> None:
@@ -148,13 +151,13 @@ class World:
         results: list[tuple[int, Any]] = []
         # The check scans the whole state, so it rotates among the identical replicas.
         checked = list(group.machines)[group.index % len(group.machines)]
-        unix_ms = round(time.time() * 1_000)
         log_ms = self.now_ms()
+        self._clock.record(log_ms, round(time.time() * 1_000), 0)
         for node_id, machine in group.machines.items():
             # A real leader logs its clock first. Without that, each task record would have expired.
             has_records = number != META_GROUP and machine.level >= TASK_RECORDS_LEVEL
             if has_records and not machine.unix_clock.offsets:
-                machine.unix_clock.record(log_ms, unix_ms, 0)
+                machine.unix_clock.record(log_ms, self._clock.unix_ms(log_ms), 0)
             payload = join_items(
                 len(commands), [machine.codec.encode_item(1, command) for command in commands]
             )
