@@ -389,8 +389,6 @@ def test_cancel_of_a_task_whose_retry_is_in_another_queue__reports_no_success(re
 
     with_jobs(scenario)
 
-    with_jobs(scenario)
-
 
 def test_hold_of_a_row__spares_other_tasks_but_obeys_the_queues_limit():
     async def scenario(jobs):
