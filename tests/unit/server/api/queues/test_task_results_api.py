@@ -6,10 +6,12 @@ import json
 import pytest
 from msgspec.structs import replace
 
+from dss.base.ids import META_GROUP
 from dss.base.limits import BODY_BYTES_MAX, HEADERS_MAX
 from dss.base.task_ids import new_task_id
 from dss.server.api.common.auth import Guard
 from dss.server.api.queues import stream_results
+from dss.server.core.queues.unix_clock import OFFSET_STEP_MS
 from dss.server.observe.resources import Usage
 from dss.server.services.queues import record_budget
 from dss.server.services.queues.admin import peek
@@ -169,6 +171,25 @@ def test_wait__does_not_end_with_a_retry(partitions, retry_is_first):
         )
 
     with_jobs(scenario, {"partitions": partitions})
+
+
+@pytest.mark.parametrize("first_key, retry_key", ["ab", "ac", "ad", "ba"])
+def test_retry_ends_in_a_partition_whose_clock_lags__its_outcome_counts(first_key, retry_key):
+    async def scenario(jobs):
+        first = await jobs.send_indexed_celery("order-42", key=first_key)
+        attempt = await jobs.receive(wait_ms=5_000)
+        partition = int(first.split("-")[0])
+        for number, group in jobs.setting.world.groups.items():
+            for machine in group.machines.values() if number != META_GROUP else ():
+                if machine.partition != partition:
+                    [(log_ms, offset_ms, newest)] = machine.unix_clock.offsets
+                    machine.unix_clock.offsets = [(log_ms, offset_ms - 2 * OFFSET_STEP_MS, newest)]
+        await jobs.send_indexed_celery("order-42", retries=1, key=retry_key)
+        await jobs.post("ack", receipt=attempt["receipt"], outcome="retried")
+        await jobs.finish(outcome="succeeded")
+        assert await jobs.state("order-42") == "succeeded"
+
+    with_jobs(scenario, {"partitions": 4})
 
 
 def test_waiters__end_with_their_time_their_client_or_their_queue_and_are_bounded():

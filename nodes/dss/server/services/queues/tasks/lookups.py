@@ -14,6 +14,7 @@ from dss.base.limits import TASK_SEARCH_MS
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.commands import decode_payload
+from dss.server.core.queues.endings import RETRIED
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.search import Filter
 from dss.server.core.queues.task_lookup import Found, Unread, look_up
@@ -123,7 +124,7 @@ class Lookups:
             responses, _ = await LOCATE.call_each(self._transport, leaders, (entry.name, key))
             others = set(self._locate(entry.name, key)).union(*responses.values())
             found += await self._find_in(entry.name, others.difference(layout), key)
-        best = max(found, key=lambda stored: stored.rank)
+        best = max(found, key=_rank_among_partitions)
         return replace(best, has_unindexed=any(stored.has_unindexed for stored in found))
 
     async def _find_in(self, queue: str, partitions: Iterable[int], key: bytes) -> list[Stored]:
@@ -346,6 +347,14 @@ def stored_of(partition: int, found: Found, has_unindexed: bool = False) -> Stor
         None, "", found.outcome, found.ended_at_ms, found.moved_to, partition, found.sequence,
         found.key, found.framework, found.name, found.record, None, found.rank, has_unindexed,
     )  # fmt: skip
+
+
+def _rank_among_partitions(stored: Stored) -> Rank:
+    """Let a quick retry outrank its sender, even if the clock of its partition lags."""
+    if stored.outcome != RETRIED:
+        return stored.rank
+    is_unfinished, at_ms, *rest = stored.rank
+    return is_unfinished, at_ms - CLOCK_SLACK_MS, *rest
 
 
 def _has_payload(found: Found) -> bool:
