@@ -38,6 +38,7 @@ Running and stopping tasks:
 * `outcomes.py`: handles snoozes, and settles a task that has ended.
 * `running.py`: passes a running task's progress to its worker, and a cancellation to the task.
 * `reruns.py`: resets a task that a user runs again.
+* `own_results.py`: ignores a result that DSS has stored, once its id is sent again.
 * `activity.py`: describes the tasks in heartbeats, and interrupts a cancelled one.
 * `revocations.py`: stores the ids of revoked tasks, so that they outlive the workers.
 * `subprocesses.py`: stops a task's subprocesses in the prefork pool.

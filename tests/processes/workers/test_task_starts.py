@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import os, signal, sys
-from dss.client import Worker
+from dss.client import Reject, Worker
 
 def note(name):
     with open("starts", "a") as starts:
@@ -36,6 +36,15 @@ def register(worker):
     async def note_async(name):
         note(name)
 
+    async def act(name):
+        note(name)
+        if name == "crash":
+            os._exit(9)
+        if name == "reject":
+            raise Reject(name)
+        return name
+
+    worker.task("act", retries=5, result_ttl=60)(act)
     for retries in (0, 1):
         worker.task(f"def {retries}", retries=retries)(note)
         worker.task(f"async {retries}", retries=retries)(note_async)
@@ -98,6 +107,25 @@ def test_task_crashes_its_worker_each_time__attempts_equals_its_starts(cluster, 
         with pytest.raises(TaskFailed, match="its worker crashed"):
             crash.result(sent, wait=60)
         assert crash.status(sent).attempts == len(starts()) == 2
+
+
+@pytest.mark.parametrize("earlier", [("ok", "reject", "ok", "ok"), ("ok", "ok", "ok", "reject")])
+def test_async_task_crashes_amid_a_batch__earlier_ends_count_and_later_tasks_have_not_started(
+    cluster, queue, tmp_path, earlier
+):
+    queue, caller = queue
+    act = caller.task("act", result_ttl=60)(lambda name: name)
+    sent = [act.send(name) for name in (*earlier, "crash", "later")]
+    with working(cluster, tmp_path, queue.name) as (process, starts):
+        assert process.wait(60) == 9
+        assert starts() == [*earlier, "crash"]
+    ends = [("succeeded" if name == "ok" else "failed", 1) for name in earlier]
+
+    def states():
+        return [(status.state, status.attempts) for status in map(act.status, sent)]
+
+    wait_until("the states", lambda: states() == [*ends, ("running", 1), ("waiting", 0)], 20)
+    assert act.result(sent[0]) == "ok"
 
 
 def test_worker_stalls_beyond_its_lease__the_result_still_counts(cluster, queue, tmp_path):

@@ -23,6 +23,7 @@ from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
 from dss.client.queues.requests import Ending, QueueRequests, StoredResult
 from dss.client.queues.task_logs import label_of, log_task
+from dss.client.transport.base import Response
 
 LEASE_S: Final = 15.0
 """The default length of a message's lease (its visibility timeout), which is how soon a dead
@@ -267,6 +268,11 @@ class Leases:
                 await asyncio.sleep(OUTAGE_S)
         return errors
 
+    def attempt_start(self, message: Message) -> asyncio.Future[Response]:
+        """Queue the first attempt of `record_start`. If it fails, call that method."""
+        args = {"receipts": [message.receipt], "visibility_ms": round(1_000 * self.seconds)}
+        return self.queue.attempt("extend", args | {"started": True})
+
     async def record_draining(self) -> None:
         """Record that an expiry of the running messages' leases is due to a shutdown."""
         await self.record_start(self.unsettled(self._held.keys() - self.unstarted), draining=True)
@@ -411,6 +417,17 @@ class Leases:
         """Record that messages wait for their ack, so that `end` does not requeue them."""
         receipts = [one.receipt for one in messages if one.receipt in self._held]
         self._settling.update(dict.fromkeys(receipts, self.ack))
+
+    def attempt_ack(self, messages: Sequence[Message]) -> asyncio.Future[Response] | None:
+        """Queue the first attempt of `acknowledge`, or return None if the acks are unusual."""
+        receipts = [one.receipt for one in messages]
+        if self.usual_ending is None or any(
+            one in self._endings or one not in self._held for one in receipts
+        ):
+            return None
+        self.mark_processed(messages)
+        settlements = [(one, self._results.get(one)) for one in receipts]
+        return self.queue.attempt_ack(settlements, self.usual_ending)
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """Acknowledge messages in one request, and retry those that fail during an outage."""

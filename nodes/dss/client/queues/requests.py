@@ -23,7 +23,7 @@ from dss.client.queues.messages import (
 )
 from dss.client.queues.settings import wire_settings, without_managed
 from dss.client.queues.snooze import Delay, snooze_seconds
-from dss.client.transport.base import LateResponseHandler
+from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.channel import Channel
 from dss.client.transport.installation import Installation
 from dss.client.transport.retries import BACKOFF
@@ -34,6 +34,7 @@ _FLAGS: Final = ("unstarted", "snoozed", "draining", "before_start", "at_most_on
 """The flags of a settlement that are sent only if they are set."""
 _RESULTS_BYTES_MAX: Final = BODY_BYTES_MAX // 2
 """The size of the results in one request. A larger result gets a request of its own."""
+_ATTEMPT_ITEMS_MAX: Final = 64
 _ITEM_BYTES: Final = 192
 """An upper bound for a receipt, and for the framing of its result."""
 
@@ -85,10 +86,10 @@ class QueueRequests:
         """Return the stream that carries the queue's settlements, if one does."""
         return self.channel.policy.interceptor.stream_for("ack", {"queue": self.name})
 
-    def is_flushed(self) -> bool:
-        """Return True if the queue's stream is connected and has written all requests."""
+    def write_now(self) -> bool:
+        """Write the queued requests. Return True if the queue's stream has written them all."""
         stream = self.stream()
-        return stream is not None and stream.is_flushed
+        return stream is not None and stream.write_now()
 
     async def receive(
         self, args: dict[str, Any], wait: Duration | None, visibility: Duration | None
@@ -199,13 +200,28 @@ class QueueRequests:
 
     async def _call_with_results(self, op: str, args: dict[str, Any]) -> Any:
         """Unzip the pairs in `receipts`. As pairs, they stay together when a batch is retried."""
-        pairs: Sequence[_Settlement] = args["receipts"]
-        receipts = [receipt for receipt, _ in pairs]
-        results = [
-            one and {"value_json": one.value_json, "ttl_ms": one.ttl_ms, "name": one.name}
-            for _, one in pairs
-        ]
-        return await self.call(op, {**args, "receipts": receipts, "results": results})
+        return await self.call(op, args | _unzipped(args["receipts"]))
+
+    def can_attempt(self) -> bool:
+        """Return True if the queue's requests take a connected stream."""
+        stream = self.stream()
+        return stream is not None and stream.loop is not None and not self.channel.policy.routes
+
+    def attempt(self, op: str, args: dict[str, Any]) -> asyncio.Future[Response]:
+        """Queue a request without an asyncio task, and thus without retries."""
+        args["queue"] = self.name
+        return asyncio.ensure_future(self.channel.policy.interceptor.request(op, args))
+
+    def attempt_ack(
+        self, settlements: Sequence[_Settlement], ending: Ending
+    ) -> asyncio.Future[Response] | None:
+        """Do as `attempt` for an ack that states just its outcome. Return None if it is large."""
+        if len(settlements) > _ATTEMPT_ITEMS_MAX or any(
+            result and len(result.value_json) > _RESULTS_BYTES_MAX // _ATTEMPT_ITEMS_MAX
+            for _, result in settlements
+        ):
+            return None
+        return self.attempt("ack", {"outcome": ending.outcome, **_unzipped(settlements)})
 
     async def each(
         self,
@@ -285,6 +301,24 @@ def _batches(pairs: Sequence[_Settlement]) -> Iterator[Sequence[_Settlement]]:
             batch_bytes = 0
         batch_bytes += size
     yield pairs[start:]
+
+
+def has_succeeded(attempt: asyncio.Future[Response]) -> bool:
+    """Return True if a settlement's attempt, which has ended, has succeeded for all its items."""
+    if attempt.cancelled() or attempt.exception() is not None:
+        return False
+    status, body = attempt.result()
+    return status < 400 and ("done" in body or all(one.get("ok") for one in body["results"]))
+
+
+def _unzipped(settlements: Sequence[_Settlement]) -> dict[str, Any]:
+    """Return the fields `receipts` and, if there are any, `results`."""
+    receipts = [receipt for receipt, _ in settlements]
+    results = [
+        one and {"value_json": one.value_json, "ttl_ms": one.ttl_ms, "name": one.name}
+        for _, one in settlements
+    ]
+    return {"receipts": receipts, "results": results} if any(results) else {"receipts": receipts}
 
 
 def _failure(reason: object, report: Mapping[str, Any] | None = None) -> dict[str, Any]:

@@ -15,6 +15,8 @@ thread to run them. They leave these rules to a `Subscription`:
 * A message may block the whole process, so it waits for the extensions that are due. Earlier acks
   precede those on the connection.
 * A message that may have crashed a consumer runs alone (poison.py).
+* An `async def` task may block or crash its process, so its start and the earlier acks are in the
+  socket before it runs. The node merges these requests, so they cost no log write of their own.
 * Acks are batched, and are sent just ahead of the next receive, so that both share a log write.
 * While the nodes are slow, further acks wait for the earlier ones, and form one request. Nodes
   never refuse acks, so a request for each would keep them overloaded until leases expire.
@@ -40,10 +42,12 @@ from dss.client.queues.heartbeat import Heartbeats
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, first_suspect
+from dss.client.queues.requests import has_succeeded
 from dss.client.queues.settings import limits_of
 from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.task_logs import label_of, log_task
+from dss.client.transport.base import Response
 
 START_LINGER_S: Final = 0.1
 """The longest delay before the start of a message is recorded."""
@@ -395,6 +399,22 @@ class Subscription:
         self.leases.unstarted.discard(message.receipt)
         return None if message.lost_leases is None else self._starts.add(message)
 
+    def attempt_start(self, message: Message) -> bool:
+        """Queue the pending acks and a start on the stream now. Return False if it is not ready.
+
+        For a single message, this costs much less than `record_start`.
+        """
+        if message.lost_leases is None or not self.queue.can_attempt():
+            return False
+        self._acks.attempt()
+        self.leases.unstarted.discard(message.receipt)
+        self.leases.attempt_start(message).add_done_callback(partial(self._on_start, message))
+        return True
+
+    def _on_start(self, message: Message, attempt: asyncio.Future[Response]) -> None:
+        if not has_succeeded(attempt):
+            self._record_running([message.receipt])
+
     def is_exhausted(self, message: Message) -> bool:
         """Return True if the message has no attempt left, and must be rejected instead of run."""
         return message.tries > 1 and message.tries > self._attempts_of(message) > 0
@@ -499,7 +519,14 @@ class Subscription:
         """
         await asyncio.sleep(0)  # The batchers queue their requests.
         await asyncio.sleep(0)  # The stream writes them.
-        return self.queue.is_flushed() and not self._acks.is_held
+        return self.write_now()
+
+    def write_now(self) -> bool:
+        """Do as `flush` does for the requests that are older than the current asyncio task."""
+        for member in self._members:
+            if member is not self:
+                member.leases.queue.write_now()
+        return self.queue.write_now() and not self._acks.is_held
 
     async def settled(self, timeout_s: float) -> None:
         """Wait until the nodes have responded to the requests so far."""
@@ -560,6 +587,16 @@ class _AckBatcher(_Batcher):
         self._sent_s: dict[Request, float] = {}
         """When each request in flight was sent, oldest first."""
         self._latency_s = 0.0
+        self._attempts: dict[object, tuple[list[Message], asyncio.Future[Response]]] = {}
+        """The acks that `attempt` has queued, by their request, until that request runs."""
+
+    def attempt(self) -> None:
+        """Queue the pending acks on the stream now, unless they are unusual or must wait."""
+        if self._request is None or self._request.done() or self.is_held or self._must_wait():
+            return
+        if (attempt := self._owner.leases.attempt_ack(self.messages)) is not None:
+            self._attempts[self._request] = self.messages, attempt
+            self.messages, self._request = [], None
 
     def _must_wait(self) -> bool:
         if len(self._sent_s) < SLOW_ACKS_MAX:
@@ -567,14 +604,25 @@ class _AckBatcher(_Batcher):
         return max(self._latency_s, clock_s() - next(iter(self._sent_s.values()))) > SLOW_ACK_S
 
     async def _flush(self) -> None:
-        while self._must_wait():
-            self.is_held = True
-            self._owner.leases.mark_processed(self.messages)
-            await asyncio.wait(self._sent_s, return_when=asyncio.FIRST_COMPLETED)
-        request, self.is_held = self._request, False
+        request = asyncio.current_task(self._owner.loop)
         assert request is not None
+        attempted = self._attempts.pop(request) if request in self._attempts else None
+        if attempted is None:
+            while self._must_wait():
+                self.is_held = True
+                self._owner.leases.mark_processed(self.messages)
+                await asyncio.wait(self._sent_s, return_when=asyncio.FIRST_COMPLETED)
+            self.is_held = False
         self._sent_s[request] = clock_s()
         try:
-            await super()._flush()
+            await (super()._flush() if attempted is None else self._complete(*attempted))
         finally:
             self._latency_s = clock_s() - self._sent_s.pop(request)
+
+    async def _complete(self, messages: list[Message], attempt: asyncio.Future[Response]) -> None:
+        with suppress(DssError):
+            await attempt
+        if has_succeeded(attempt):
+            self._owner.leases.drop(*messages)
+        else:
+            await self._send(messages)

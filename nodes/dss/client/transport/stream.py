@@ -451,6 +451,11 @@ class Stream:
 
     # --- messages ---------------------------------------------------------------------------
 
+    def write_now(self) -> bool:
+        """Send the queued requests without waiting for the next iteration. Return `is_flushed`."""
+        self._write_queued()
+        return self.is_flushed
+
     def _flush(self) -> None:
         """Send the queued requests.
 

@@ -245,14 +245,12 @@ class QueueRunner:
                 and self._leases.is_fresh(message, clock_s())
             )
             if task is not None and is_recorded:
-                start = self._subscription.record_start(message)
                 is_async = task.is_async
-                if is_async and await self._subscription.flush():
-                    start = None
-            if not self._capacity.is_recycled:
-                messages.popleft()
-                self._capacity.received -= 1
-                self._start(message, self._process_message(message, call, start, is_recorded))
+                if not (is_async and self._subscription.attempt_start(message)):
+                    start = self._subscription.record_start(message)
+            messages.popleft()
+            self._capacity.received -= 1
+            self._start(message, self._process_message(message, call, start, is_recorded))
             if is_async:
                 await asyncio.sleep(0)
 
@@ -374,12 +372,14 @@ class QueueRunner:
         """Run a message's task, and settle the message.
 
         Args:
-            start: the request that records the start, unless it is known to have been sent.
+            start: the request that records the start, unless `attempt_start` has queued it.
             is_recorded: False if the start is yet to be recorded.
         """
         try:
-            if start is not None and not await self._subscription.flush():
-                await asyncio.shield(start)
+            if is_recorded and not self._subscription.write_now():
+                start = start or self._subscription.record_start(message)
+                if start is not None:
+                    await asyncio.shield(start)
             if not await self._subscription.is_leased(message):
                 self._leases.drop(message)
                 return

@@ -47,7 +47,10 @@ class Site(ScriptedQueue):
         messages = await super().receive(args, wait, visibility)
         return messages or await (asyncio.Future() if wait is None else sleep(wait, []))
 
-    def is_flushed(self):
+    def can_attempt(self):
+        return False
+
+    def write_now(self):
         return True
 
 

@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from dss.base.errors import Invalid, NotFound
+from dss.base.errors import Indeterminate, Invalid, NotFound
 from dss.client import Queue, Worker, connect, sync
 from dss.client.queues import leases
+from dss.client.queues.requests import QueueRequests
 from dss.client.worker import runner
 from helpers.clients.queue_stats import counter, counts
 from helpers.in_process.queue_servers import Setting, run_with_queue_servers
@@ -21,6 +22,51 @@ from helpers.waiting import until
 
 NEVER_S = 60.0
 """A duration that no test reaches."""
+
+
+@pytest.mark.parametrize("is_executed", [False, True])
+def test_first_attempts_of_starts_and_acks_fail__they_are_repeated(monkeypatch, is_executed):
+    attempt, call, failed, starts = QueueRequests.attempt, QueueRequests.call, set(), []
+
+    async def note_start(self, op, args, *more):
+        response = await call(self, op, args, *more)
+        if args.get("started") and not args.get("before_start"):
+            starts.append(args["receipts"])
+        return response
+
+    def fail(self, op, args):
+        async def lose():
+            if is_executed:
+                await attempt(self, op, args)
+            raise Indeterminate("the connection broke")
+
+        failed.add(op)
+        return asyncio.ensure_future(lose())
+
+    monkeypatch.setattr(QueueRequests, "attempt", fail)
+    monkeypatch.setattr(QueueRequests, "call", note_start)
+
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        may_end, runs = asyncio.Event(), []
+
+        @worker.task("double", result_ttl=60)
+        async def double(number: int) -> int:
+            runs.append(number)
+            if number == 3:
+                await may_end.wait()
+            return 2 * number
+
+        sent = [await double.send(number) for number in range(5)]
+        working = asyncio.create_task(worker.run())
+        await counts(queue, acked=4)
+        await until(lambda: starts, 20)
+        may_end.set()
+        assert [await double.result(one, wait=20) for one in sent] == [0, 2, 4, 6, 8]
+        worker.stop()
+        await working
+        assert (sorted(runs), failed) == ([0, 1, 2, 3, 4], {"ack", "extend"})
+
+    with_worker(scenario)
 
 
 def test_tasks__called_with_their_arguments_on_the_loop_or_in_threads() -> None:

@@ -45,14 +45,18 @@ async def voter_everywhere(node):
 
 def test_view__is_the_same_on_every_node(tmp_path):
     async def scenario(cluster, start, stop):
+        async def is_committed():  # A new leader may not have committed the first membership yet.
+            view = await cluster[0].members_service.view()
+            return not any(group["change_under_way"] for group in view["groups"])
+
         await bootstrap_cluster(cluster, start)
+        await until(is_committed)
         views = [await node.members_service.view() for node in cluster]
         assert [by_group(view) for view in views] == [
             [{"lock-1": "voter", "lock-2": "voter", "lock-3": "voter"}] * 2
         ] * 3
         for group in views[0]["groups"]:
             assert group["leader"] == leader_of(cluster, group["group_id"]).name
-            assert not group["change_under_way"]
             assert [m["up"] for m in group["members"]] == [True] * 3
             assert [m["leader"] for m in group["members"]].count(True) == 1
 

@@ -18,6 +18,10 @@ Requests in one WebSocket message that have the same op, queue and options go to
 as one batch, and sends, acks and extensions are even merged across connections. Each request
 still gets the same response as it would without batching.
 
+A worker writes each task's start, with the earlier tasks' acks, before it runs that task. It does
+not wait for the responses. These messages linger until one ends otherwise, so that they form one
+batch instead of costing a log write each.
+
 A client that sends the header `DSS-Leader-Hints` also gets pushes of `{queue, leader}`, which
 name the node to which it should send the queue's requests. A client may ignore them.
 """
@@ -62,7 +66,9 @@ from dss.server.api.queues.task_schemas import ResultArgs
 from dss.server.common.internal_limits import SMALL_RESPONSE_BYTES
 from dss.server.config.scopes import QUEUE_RECEIVE
 from dss.server.core.machine import Result
+from dss.server.core.queues.commands import Results, TaskResult
 from dss.server.services.queues.receive.consumers import Client
+from dss.server.services.queues.scheduler import LINGER_S
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.types import Leased, Outcome
 
@@ -81,6 +87,8 @@ _CANCEL: Final = Operation(
 OPERATIONS: Final = stream_table(*operations.ROUTES, _CANCEL)
 
 _ENDING_OPS: Final = ("ack", "reject")
+_START_OF_RUNNING_WORK: Final = (True, False, False, False, False)
+"""The flags of an `extend` that has only `started`. With any other, its client waits."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -95,6 +103,7 @@ class _Request(msgspec.Struct, frozen=True, gc=False):
     items: Sequence[Any]
     single: bool = False
     wait_ms: int = 0
+    results: Results = ()
 
 
 class _Batch(msgspec.Struct):
@@ -102,6 +111,7 @@ class _Batch(msgspec.Struct):
 
     requests: list[_Request] = []
     items: int = 0
+    result_bytes: int = 0
 
 
 _Options = tuple[Any, ...]
@@ -130,6 +140,9 @@ class QueueStream(StreamDispatcher):
         self._render_settled = queue_compact.render_settled if compact else render_settled
         self._render_received = queue_compact.render_received if packed else render_received
         self._batches: dict[BatchKey, _Batch] = {}
+        self._may_linger = False
+        """True if the latest settlement is the start of work that is running already."""
+        self._linger: asyncio.TimerHandle | None = None
         self._batched_receives: dict[int, bool] = {}
         """Tracks the receive requests that have not started a long poll yet. Maps each request's id
         to True if the client has cancelled the request.
@@ -196,18 +209,15 @@ class QueueStream(StreamDispatcher):
         return False
 
     def _settle(self, op: str, request_id: int, args: Any, size: int) -> bool:
-        request = _Request(request_id, parse_receipts(args), args.receipt is not None)
+        receipts = parse_receipts(args)
+        results: Results = ()
+        if op in _ENDING_OPS and args.results:
+            results = parse_results(args.results, len(receipts)) or ()
         options = SETTLEMENTS[op].options(args, self._service, args.queue, self._client)
+        request = _Request(request_id, receipts, args.receipt is not None, 0, results)
         key = op, args.queue, options
-        if op not in _ENDING_OPS or not args.results:
-            return self._add_to_batch(key, request)
-        # A caller waits for the result, so this request is never piggybacked.
-        check_queue_name(args.queue)
-        results = parse_results(args.results, len(request.items)) or ()
-        if self._batches:
-            self._start_batches()  # The end of an attempt must follow the record of its start.
-        on_result = partial(self._on_settled, key, [request])
-        self._settlements.add(key, request.items, on_result, results, size)
+        self._add_to_batch(key, request, size if results else 0)
+        self._may_linger = not _follows_starts(key)
         return True
 
     def _result(self, request_id: int, args: ResultArgs, size: int) -> bool:
@@ -278,11 +288,11 @@ class QueueStream(StreamDispatcher):
 
     # --- batches ------------------------------------------------------------------------------
 
-    def _add_to_batch(self, key: BatchKey, request: _Request) -> bool:
+    def _add_to_batch(self, key: BatchKey, request: _Request, result_bytes: int = 0) -> None:
         """Add a request to the pending batch for `key`, which is (operation, queue, options).
 
-        A batch has the same item limit as an HTTP request. If the new request does not fit,
-        start executing the pending batch, and put the request in a new one.
+        A batch has the same limits as an HTTP request. If the new request does not fit,
+        start executing the pending batches, and put the request in a new one.
 
         Raises:
             Invalid: the queue's name is invalid.
@@ -291,26 +301,45 @@ class QueueStream(StreamDispatcher):
         if batch is None:
             check_queue_name(key[1])
             batch = self._batches[key] = _Batch()
-        elif batch.items + count > BATCH_ITEMS_MAX:
-            self._start_batch(key, batch.requests)
+        elif (
+            batch.items + count > BATCH_ITEMS_MAX
+            or batch.result_bytes + result_bytes > BODY_BYTES_MAX
+        ):
+            self._start_batches()
             batch = self._batches[key] = _Batch()
         batch.requests.append(request)
         batch.items += count
-        return True
+        batch.result_bytes += result_bytes
 
     def after_message(self) -> None:
         """Start executing the request batches collected from one incoming WebSocket message."""
         self._sends.after_message()
-        if self._batches:
+        if not self._batches:
+            return
+        if not self._may_linger:
             self._start_batches()
+            return
+        if self._batched_receives:
+            for key in [key for key in self._batches if key[0] == "receive"]:
+                self._hint_leader(key[1])
+                self._start_batch(key, self._batches.pop(key))
+        if self._batches and self._linger is None:
+            self._linger = self._loop.call_later(LINGER_S, self._start_batches)
 
     def end(self) -> None:
+        self._start_batches()
         self._results.end()
         super().end()
 
     def _start_batches(self) -> None:
         batches, self._batches = self._batches, {}
-        for key, batch in batches.items():
+        self._may_linger = False
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+        # The end of an attempt must follow the record of its start.
+        for key in sorted(batches, key=_follows_starts) if len(batches) > 1 else batches:
+            batch = batches[key]
             op, queue, options = key
             self._hint_leader(queue)
             if op == "ack" and not options[0] and _is_followed_by_poll(batches):
@@ -318,7 +347,7 @@ class QueueStream(StreamDispatcher):
                 work = self._run_piggybacked_ack(queue, options, request)
                 self.spawn([request.request_id], work)
             else:
-                self._start_batch(key, batch.requests)
+                self._start_batch(key, batch)
 
     def _hint_leader(self, queue: str) -> None:
         """Tell the client which node should serve its requests for the queue, if not this one."""
@@ -336,17 +365,19 @@ class QueueStream(StreamDispatcher):
         if leader is not None:
             self.connection.push({"queue": queue, "leader": leader})
 
-    def _start_batch(self, key: BatchKey, requests: list[_Request]) -> None:
+    def _start_batch(self, key: BatchKey, batch: _Batch) -> None:
         op, queue, options = key
-        request_ids = [request.request_id for request in requests]
+        requests = batch.requests
         if op == "receive" and len(requests) == 1:
-            cancelled = self._batched_receives.pop(request_ids[0])
+            cancelled = self._batched_receives.pop(requests[0].request_id)
             self._start_poll(queue, options, requests[0], skip=cancelled)
         elif op == "receive":
             work = self._run_receive(queue, options, requests)
-            self.spawn(request_ids, work, cancel_on_disconnect=True)
+            self.spawn([one.request_id for one in requests], work, cancel_on_disconnect=True)
         else:
-            self._settlements.add(key, _items(requests), partial(self._on_settled, key, requests))
+            on_result = partial(self._on_settled, key, requests)
+            results = _results(requests) if batch.result_bytes else ()
+            self._settlements.add(key, _items(requests), on_result, results, batch.result_bytes)
 
     def _on_settled(
         self, key: BatchKey, requests: list[_Request], outcomes: Sequence[Outcome] | Exception
@@ -513,7 +544,21 @@ def _is_followed_by_poll(batches: Mapping[BatchKey, _Batch]) -> bool:
         second[:2] == ("receive", first[1])
         and len(acks.requests) == len(receives.requests) == 1
         and receives.requests[0].wait_ms > 0
+        and not acks.result_bytes  # A caller waits for a result.
     )
+
+
+def _follows_starts(key: BatchKey) -> bool:
+    op, _, options = key
+    return not (op == "extend" and options[1:] == _START_OF_RUNNING_WORK)
+
+
+def _results(requests: Sequence[_Request]) -> Results:
+    """Return the result, or None, for each receipt."""
+    results: list[TaskResult | None] = []
+    for request in requests:
+        results += request.results or [None] * len(request.items)
+    return tuple(results)
 
 
 def _items(requests: Sequence[_Request]) -> list[Any]:

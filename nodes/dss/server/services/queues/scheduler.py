@@ -10,7 +10,6 @@ the order in which they were scheduled:
   send, which schedules the engine cycle.
 * The woken tasks run in the next iteration. They propose their receive and ack after the send, but
   before the cycle starts.
-* `before_propose` also proposes the deferred starts, which thus keep their place in the order.
 
 An extra suspension (a task, `gather` or `sleep(0)`) between a wake-up and its proposal can make
 that proposal miss the cycle. The result is still correct, but it costs another log write and
@@ -19,7 +18,7 @@ replication round. Check changes to these paths with `make bench`.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from operator import attrgetter, countOf
 from typing import Final
@@ -27,7 +26,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import Indeterminate
-from dss.server.core.queues.commands import Extend, QueueSettings, Receive, Send, SendWithOptions
+from dss.server.core.queues.commands import QueueSettings, Receive, Send, SendWithOptions
 from dss.server.core.queues.settlements import AnyAck
 from dss.server.services.queues.polls import Polls
 from dss.server.services.queues.replicas.partitions import OnResult, Partitions, ResultFuture
@@ -90,21 +89,14 @@ class InFlightSends:
 
 
 class Piggyback:
-    """Delays acks and starts until another command is proposed, so that all share one log write.
+    """Delays acks until another command is proposed, so that both share one log write.
 
     The delay is at most LINGER_S.
     """
 
     def __init__(self) -> None:
         self._waiting: list[asyncio.Future[None]] = []
-        self._deferred: list[Callable[[], None]] = []
         self._timer: asyncio.TimerHandle | None = None
-
-    def defer(self, propose: Callable[[], None]) -> None:
-        """Call `propose` just before this node's next proposal, or after LINGER_S at most."""
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self.flush)
-        self._deferred.append(propose)
 
     def wait(self) -> asyncio.Future[None]:
         """Return a future that an ack can await in order to share another command's log write.
@@ -118,7 +110,7 @@ class Piggyback:
         return self._waiting[-1]
 
     def flush(self) -> None:
-        """Propose the deferred commands, and wake all tasks that are delaying an ack.
+        """Wake all tasks that are delaying an ack so that it can share a log write.
 
         Call this just before proposing a command. The woken tasks then propose their acks in time
         to be written together with that command.
@@ -131,9 +123,6 @@ class Piggyback:
         for future in waiting:
             if not future.done():
                 future.set_result(None)
-        deferred, self._deferred = self._deferred, []
-        for propose in deferred:
-            propose()
 
 
 class Scheduler:
@@ -180,29 +169,6 @@ class Scheduler:
         """
         count = slots and min(slots, self._throttled(partition, command.queue))
         return self._propose(partition, command, count)
-
-    def propose_start(self, partition: int, command: Extend) -> ResultFuture:
-        """Propose the start of work that is already running, just ahead of the next command.
-
-        That command is often the work's ack. If the start had a log write of its own, the ack would
-        wait for that write, and so would the caller of a short task.
-        """
-        if partition not in self._partitions.led:
-            return self._partitions.submit(partition, command)
-        result: ResultFuture = asyncio.get_running_loop().create_future()
-        self._piggyback.defer(partial(self._propose_deferred, partition, command, result))
-        return result
-
-    def _propose_deferred(self, partition: int, command: Extend, result: ResultFuture) -> None:
-        def forward(proposal: ResultFuture) -> None:
-            if result.done():
-                return
-            if proposal.cancelled():
-                result.cancel()
-            else:
-                result.set_result(proposal.result())
-
-        self._partitions.submit(partition, command).add_done_callback(forward)
 
     def _throttled(self, partition: int, queue: str) -> int:
         partitions = self._partitions

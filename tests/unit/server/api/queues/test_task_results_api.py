@@ -173,7 +173,7 @@ def test_wait__does_not_end_with_a_retry(partitions, retry_is_first):
     with_jobs(scenario, {"partitions": partitions})
 
 
-@pytest.mark.parametrize("first_key, retry_key", ["ab", "ac", "ad", "ba"])
+@pytest.mark.parametrize(("first_key", "retry_key"), ["ab", "ac", "ad", "ba"])
 def test_retry_ends_in_a_partition_whose_clock_lags__its_outcome_counts(first_key, retry_key):
     async def scenario(jobs):
         first = await jobs.send_indexed_celery("order-42", key=first_key)

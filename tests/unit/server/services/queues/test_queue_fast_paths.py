@@ -10,6 +10,7 @@ from dss.client import NewMessage, connect
 from dss.client.clock import clock_s
 from dss.client.queues.queue import requests_of
 from dss.client.transport.stream import Stream
+from dss.server.api.queues import stream as queue_stream
 from dss.server.api.queues.stream import PATH
 from dss.server.core.queues.receipts import parse_receipt, parse_receipts
 from dss.server.services.queues import scheduler
@@ -155,8 +156,8 @@ async def provisional_lease(setting):
 
 
 @pytest.mark.parametrize("ending", ["ack", "nack", "reject", "release"])
-def test_start_of_running_work__waits_for_the_next_write_and_precedes_it(monkeypatch, ending):
-    monkeypatch.setattr(scheduler, "LINGER_S", 3_600)
+def test_start_of_running_work__waits_for_the_next_settlement_and_precedes_it(monkeypatch, ending):
+    monkeypatch.setattr(queue_stream, "LINGER_S", 3_600)
 
     async def scenario(setting):
         stream, lease = await provisional_lease(setting)
@@ -174,13 +175,40 @@ def test_start_of_running_work__waits_for_the_next_write_and_precedes_it(monkeyp
     [("started", scheduler.LINGER_S)]
     + [(flag, 3_600) for flag in ("before_start", "at_most_once", "final_delivery", "draining")],
 )
-def test_no_next_write__a_start_is_proposed_alone_and_at_once_if_awaited(monkeypatch, flag, wait_s):
-    monkeypatch.setattr(scheduler, "LINGER_S", wait_s)
+def test_start_without_a_next_settlement__proposed_at_once_if_awaited(monkeypatch, flag, wait_s):
+    monkeypatch.setattr(queue_stream, "LINGER_S", wait_s)
 
     async def scenario(setting):
         stream, lease = await provisional_lease(setting)
         args = lease | {"visibility_ms": 9_000, "started": True, flag: True}
         assert await stream.one("extend", **args) == (200, {})
+
+    run_with_queue_servers(scenario)
+
+
+@pytest.mark.parametrize("is_crash", [False, True])
+def test_acks_between_starts__linger_until_the_last_ack_or_a_disconnect(monkeypatch, is_crash):
+    monkeypatch.setattr(queue_stream, "LINGER_S", 3_600)
+
+    async def scenario(setting):
+        stream, counts = await setting.stream(), setting.services[0].counts
+        await stream.one("queue.put", queue="q")
+        for _ in range(4):
+            await stream.one("send", queue="q", body_json=b"1")
+        messages = (await stream.one("receive", queue="q", max=4, provisional=True))[1]["messages"]
+        acks = []
+        for number, message in enumerate(messages):
+            lease = {"queue": "q", "receipt": message["receipt"]}
+            await stream.send(*acks, ("extend", lease | {"visibility_ms": 9_000, "started": True}))
+            results = [{"value_json": b"%d" % number, "ttl_ms": 60_000}] if number != 1 else [None]
+            acks = [("ack", lease | {"outcome": "succeeded", "results": results})]
+        await asyncio.sleep(0.1)
+        assert (counts["q"].extended, counts["q"].acked) == (0, 0)
+        await (stream.ws.close() if is_crash else stream.send(*acks))
+        await until(lambda: (counts["q"].extended, counts["q"].acked) == (4, 4 - is_crash))
+        reader = await setting.stream()
+        found = [(await reader.one("task.result", queue="q", id=one["id"]))[1] for one in messages]
+        assert [one.get("result_json") for one in found[:3]] == [b"0", None, b"2"]
 
     run_with_queue_servers(scenario)
 

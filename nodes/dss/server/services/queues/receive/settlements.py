@@ -316,11 +316,7 @@ class Settlements:
                 queue, deliveries, visibility_ms, started, final_delivery, draining=draining
             )
 
-        is_running = started and not (before_start or at_most_once or final_delivery or draining)
-        propose = self._scheduler.propose_start if is_running else self._partitions.submit
-        outcomes = await self._settle(
-            queue, receipts, lambda partition, deliveries: propose(partition, extend(deliveries))
-        )
+        outcomes = await self._submit(queue, receipts, extend)
         self._counts[queue].extended += count_succeeded(outcomes)
         return outcomes
 
