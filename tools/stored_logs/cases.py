@@ -533,6 +533,23 @@ def task_ids_across_an_upgrade(log: Log) -> None:
         log.upgrade()
 
 
+@case("queues", since=7, levels_behind=1)
+def cancelled_rows_and_backups_across_an_upgrade(log: Log) -> None:
+    configure(log)
+    for number in range(2):
+        set_clock(log)
+        messages = [
+            {"message": task("row", **{header: f"row-{number}"}), "dedup_id": f"order-{number}"}
+            for header in ("dss-outbox-hold", "dss-outbox-id")
+        ]
+        messages.append({"message": task("other"), "dedup_id": f"order-{number}"})
+        log.do("send_planned", queue="jobs", incarnation=1, messages=messages)
+        saved = {"message": task(f"saved-{number}"), "position": 1, "is_cancelled": True}
+        log.forward("restore", queue="jobs", incarnation=1, id=str(number), messages=[saved])
+        log.snapshot()
+        log.upgrade()
+
+
 @case("queues", since=8, PAGE_RECORDS=3, GROUP_PAGES=2, SCANNED_FINGERPRINTS_MAX=4)
 def ended_records(log: Log) -> None:
     configure(log, visibility_ms=500)
