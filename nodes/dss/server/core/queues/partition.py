@@ -439,6 +439,9 @@ class Partition:
         keep_ms = retention_ms(max(result_ttl_ms, record.kind.result_ttl_ms if record.kind else 0))
         _, earlier_ms = queue.tasks.ended.get(record.sequence, (b"", 0))
         expires_at_ms = max(earlier_ms, self.unix_clock.unix_ms(self._log_ms) + keep_ms)
+        if record.kind and queue.name in self.records.outlasted:
+            outlasted = self.records.outlasted[queue.name]
+            expires_at_ms = max(expires_at_ms, outlasted.get(record.kind, 0))
         queue.tasks.ended[record.sequence] = record.task_key or b"", expires_at_ms
 
     def _renew_tombstones(self, queue: Queue, index: MessageIndex, span: Span) -> None:

@@ -319,6 +319,17 @@ def test_result_that_outlasts_its_kind__does_not_return_after_a_later_run(kind, 
     assert (bench.find("a"), bench.machine.record_totals) == (None, record_store.RecordTotals())
 
 
+def test_record_that_an_earlier_result_prolongs__keeps_its_aliases_as_long():
+    bench = TaskBench()
+    bench.put("a", kind="worker 1000 resize")
+    bench.ack(bench.lease(), b"1")
+    bench.put("a", "merged", kind="worker 1000 resize", dedup_id="once")
+    bench.do(c.Purge("jobs"))
+    bench.wait(0)
+    bench.wait(DAY_MS - 1)
+    assert bench.find("merged").outcome == bench.find("a").outcome == endings.DELETED
+
+
 def test_deleted_queue__loses_its_records():
     bench = TaskBench()
     bench.put(*"abcd", kind=DJANGO)
