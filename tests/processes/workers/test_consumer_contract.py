@@ -156,7 +156,7 @@ def test_task_ends_during_an_outage__its_result_and_successor_are_only_delayed(s
     site.wait_for_run("gated")
     with outage(nodes, role):
         site.open_gate()
-        if role == "cache" and site.kind in ("consume", "dramatiq"):  # They do not use the cache.
+        if role == "cache" and not site.kind.startswith("celery"):  # Only Celery uses the cache.
             site.wait_for(acked=len(names))
         else:
             time.sleep(7)  # The SDK's own retries end after five seconds.

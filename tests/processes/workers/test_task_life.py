@@ -195,7 +195,8 @@ def test_expiry_and_unknown_ids__end_the_wait_with_a_timeout_error(cluster):
             assert [one.state async for one in shop.task.watch(invented)] == ["unknown"]
             assert (await shop.task.cancel(invented)).state == "unknown"
         elsewhere = shop.task.with_options(queue=f"missing-{uuid4().hex}")
-        assert (await elsewhere.status(sent)).state == "unknown"
+        assert (await elsewhere.status(sent)).state == "expired"  # It is in the declared queue.
+        assert (await elsewhere.status(uuid4().hex)).state == "unknown"
 
     with_shop(cluster, scenario)
 

@@ -16,7 +16,7 @@ from helpers.waiting import wait_until
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-import os, signal, sys
+import os, signal, sys, time
 from dss.client import Reject, Worker
 
 def note(name):
@@ -40,6 +40,8 @@ def register(worker):
         note(name)
         if name == "crash":
             os._exit(9)
+        if name == "slow":
+            time.sleep(0.3)  # The other leases are no longer fresh.
         if name == "reject":
             raise Reject(name)
         return name
@@ -109,7 +111,9 @@ def test_task_crashes_its_worker_each_time__attempts_equals_its_starts(cluster, 
         assert crash.status(sent).attempts == len(starts()) == 2
 
 
-@pytest.mark.parametrize("earlier", [("ok", "reject", "ok", "ok"), ("ok", "ok", "ok", "reject")])
+@pytest.mark.parametrize(
+    "earlier", [("ok", "reject", "ok", "ok"), ("ok", "ok", "ok", "reject"), ("ok", "slow", "ok")]
+)
 def test_async_task_crashes_amid_a_batch__earlier_ends_count_and_later_tasks_have_not_started(
     cluster, queue, tmp_path, earlier
 ):
@@ -119,7 +123,7 @@ def test_async_task_crashes_amid_a_batch__earlier_ends_count_and_later_tasks_hav
     with working(cluster, tmp_path, queue.name) as (process, starts):
         assert process.wait(60) == 9
         assert starts() == [*earlier, "crash"]
-    ends = [("succeeded" if name == "ok" else "failed", 1) for name in earlier]
+    ends = [("failed" if name == "reject" else "succeeded", 1) for name in earlier]
 
     def states():
         return [(status.state, status.attempts) for status in map(act.status, sent)]

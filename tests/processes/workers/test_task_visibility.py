@@ -103,7 +103,8 @@ def test_prefetched_task__can_be_cancelled_and_never_runs(site, kind):
     assert site.dss("cancel", unwanted)["id"] == unwanted
     site.open_gate()
     site.send("next")
-    site.wait_for(acked=2, withdrawn=1, leased=0, delayed=0)
+    notices = int(kind.startswith("celery"))  # The backend's namespace does not contain the queue.
+    site.wait_for(acked=2 + notices, withdrawn=1, leased=0, delayed=0)
     site.wait_for_run("next")
     assert site.runs() == {"gated": 1, "next": 1}
     assert not (kind.startswith("celery") and site.call("succeeded", "unwanted"))

@@ -46,6 +46,8 @@ from dss.client.worker.task_leases import TaskLeases
 from dss.client.worker.tasks import TaskBase
 from dss.client.worker.verdicts import Failed, Verdict
 
+SEPARATE_START_S: Final = 0.25
+"""How long the next task waits for the nodes to confirm the start of an `async def` task."""
 PROGRESS_S: Final = 10.0
 """The interval between progress log lines. A line is logged only if something has changed."""
 
@@ -233,25 +235,31 @@ class QueueRunner:
         An `async def` task may block the loop or crash before the next one starts. Each such start
         is therefore sent separately, together with the acks of the tasks that have finished.
         """
+        are_nodes_quick = True
         while messages and not self._capacity.is_recycled:
-            message = messages[0]
+            message = messages.popleft()
+            self._capacity.received -= 1
             call = _call_of(message)
             task = None if call is None else self._tasks.get(call.name)
-            start = None
-            is_async = False
+            is_async = task is not None and task.is_async
+            # Waiting for each last attempt's start would cost `async def` tasks a log write each.
             is_recorded = (
                 task is not None
-                and message.tries <= task.retry_policy.retries
+                and message.tries <= task.retry_policy.retries + is_async
                 and self._leases.is_fresh(message, clock_s())
             )
-            if task is not None and is_recorded:
-                is_async = task.is_async
-                if not (is_async and self._subscription.attempt_start(message)):
-                    start = self._subscription.record_start(message)
-            messages.popleft()
-            self._capacity.received -= 1
-            self._start(message, self._process_message(message, call, start, is_recorded))
-            if is_async:
+            start = None
+            if is_recorded and not (is_async and self._subscription.attempt_start(message)):
+                start = self._subscription.record_start(message)
+            begun = None
+            if is_async and are_nodes_quick and not is_recorded:
+                begun = asyncio.get_running_loop().create_future()
+            self._start(message, self._process_message(message, call, start, is_recorded, begun))
+            if begun is not None:
+                # Slow nodes would stall the worker, so the remaining starts then share a request.
+                await asyncio.wait((begun,), timeout=SEPARATE_START_S)
+                are_nodes_quick = begun.done()
+            elif is_async:
                 await asyncio.sleep(0)
 
     def _start(self, message: Message, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -367,13 +375,19 @@ class QueueRunner:
         return label_of(self._queue.name, message)
 
     async def _process_message(
-        self, message: Message, call: _Call | None, start: Request | None, is_recorded: bool
+        self,
+        message: Message,
+        call: _Call | None,
+        start: Request | None,
+        is_recorded: bool,
+        begun: asyncio.Future[None] | None,
     ) -> None:
         """Run a message's task, and settle the message.
 
         Args:
             start: the request that records the start, unless `attempt_start` has queued it.
             is_recorded: False if the start is yet to be recorded.
+            begun: gets its result when the task is about to run, or will not run.
         """
         try:
             if is_recorded and not self._subscription.write_now():
@@ -397,6 +411,9 @@ class QueueRunner:
             log_task(_log, logging.ERROR, self._label(message), text, self._queue.name, error)
             self._leases.drop(message)
             return
+        finally:
+            if begun is not None:
+                begun.set_result(None)
         task = self._tasks[prepared.name]
         attempt = self._running[message.receipt] = Attempt(
             task.name, prepared.queue, message, self._subscription.heartbeats.hurry

@@ -109,13 +109,11 @@ async def test_lease_expires_while_the_task_runs__its_ack_and_result_are_still_s
 
 @pytest.mark.parametrize(
     ("tries", "delay_s", "runs"),
-    [(1, 0, True), (1, 0.2, False), (2, 0, False)],
-    ids=["fresh lease", "slow response", "last attempt"],
+    [(1, 0, True), (1, 0.2, False), (2, 0, True), (2, 0.2, False)],
+    ids=["fresh lease", "slow response", "last attempt", "slow last attempt"],
 )
 @instant
-async def test_task_is_cancelled_after_its_receive__only_a_fresh_retryable_one_starts(
-    tries, delay_s, runs
-):
+async def test_task_is_cancelled_after_its_receive__only_a_fresh_one_starts(tries, delay_s, runs):
     calls = []
 
     async def task():
@@ -133,8 +131,9 @@ async def test_task_is_cancelled_after_its_receive__only_a_fresh_retryable_one_s
 @instant
 async def test_nodes_refuse_a_start__the_task_does_not_run():
     async with working(task_with(KeyError()), tries=2) as site:
+        site.delay_s = 0.2  # The lease is not fresh, so the task waits for its start.
         site.errors["extend", "a"] = [Forbidden("denied")]
-        await sleep(1)
+        await sleep(2)
     assert (site.requests["extend"], site.requests["reject"]) == ([["a"]], [])
 
 
