@@ -16,6 +16,7 @@ OPTIONAL_PACKAGES = {
     "benchmarks.load.plots": "matplotlib",
     "benchmarks.queue_nats": "nats",
     "benchmarks.queue_rabbitmq": "aio_pika",
+    "benchmarks.taskiq_app": "taskiq_redis",
 }
 """The modules that need a package of an extra. All others must import without the extras."""
 
