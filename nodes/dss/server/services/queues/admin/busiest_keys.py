@@ -71,8 +71,7 @@ class BusiestKeys:
         partitions, [partition] = self._partitions, entry.layout
         request = (entry.name, partition, limit)
         if partition not in partitions.led:
-            leader = partitions.leader(partition) if partition in partitions.machines else None
-            nodes = [leader] if leader else partitions.reachable_peers(partition)
+            nodes = list(partitions.possible_leaders(partition))
             responses, _ = await KEYS.call_each(self._transport, nodes, request)
             if found := next(filter(None, responses.values()), None):
                 return found

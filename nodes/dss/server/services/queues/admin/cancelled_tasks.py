@@ -76,10 +76,7 @@ class CancelledTasks:
         request = queue, partition, subjects
         if (response := await self._find_as_leader(*request)) is not None:
             return response
-        partitions = self._partitions
-        leader = partitions.leader(partition) if partition in partitions.machines else None
-        nodes = [leader] if leader else partitions.reachable_peers(partition)
-        for node in filter(self._transport.peer, nodes):
+        for node in self._partitions.possible_leaders(partition):
             with suppress(DssError):
                 response = await FIND_CANCELLED.call(self._transport, node, request)
                 if response is not None:

@@ -1,7 +1,7 @@
 """The partition replicas of a queue node: their lifecycle and roles, and routing to them."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from functools import partial
 from random import choice
 from typing import Final
@@ -431,6 +431,11 @@ class Partitions:
     def reachable_peers(self, partition: int) -> list[str]:
         """Return the other reachable queue nodes, with the partition's assigned replicas first."""
         return self._forwarder.reachable_peers(partition)
+
+    def possible_leaders(self, partition: int) -> Iterator[str]:
+        """Yield the connected peer that leads a partition, or all of them if none is known to."""
+        leader = self.leader(partition) if partition in self.machines else None
+        return filter(self._transport.peer, [leader] if leader else self.reachable_peers(partition))
 
     # --- groups -------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Reads a task's message or record on the leaders of the partitions, and waits there."""
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -147,7 +147,7 @@ class Lookups:
         """
         if (stored := await self._find_as_leader(queue, partition, subject)) is not None:
             return stored
-        for node in self._possible_leaders(partition):
+        for node in self._partitions.possible_leaders(partition):
             with suppress(DssError):
                 if (stored := await self._find_on(node, queue, partition, subject)) is not None:
                     return stored
@@ -161,12 +161,6 @@ class Lookups:
                 retry_after_ms=500,
             )
         return stored
-
-    def _possible_leaders(self, partition: int) -> Iterator[str]:
-        partitions = self._partitions
-        leader = partitions.leader(partition) if partition in partitions.machines else None
-        nodes = [leader] if leader else partitions.reachable_peers(partition)
-        return filter(self._transport.peer, nodes)
 
     async def _find_on(
         self, node: str, queue: str, partition: int, subject: Subject
@@ -250,7 +244,7 @@ class Lookups:
         request = queue, partition, subject, seen, max(0, round(1_000 * (until_s - clock())))
         if await self._await_as_leader(*request):
             return
-        for node in self._possible_leaders(partition):
+        for node in self._partitions.possible_leaders(partition):
             if not self._is_old(node) and await self._await_on(node, request):
                 return
         await asyncio.sleep(min(LEADER_BACKOFF_S, until_s - clock()))
