@@ -29,9 +29,11 @@ DJANGO_HEADER: Final = "django-task"
 """The message header with a Django task's result id and options, as JSON."""
 OUTBOX_HEADER: Final = "dss-outbox-id"
 """The message header with the id that an outbox has returned to the task's sender."""
+OUTBOX_SETTINGS_HEADER: Final = "dss-outbox-queue"
+"""The header of an outbox's row with its queue's settings, as JSON. The relay removes it."""
 OUTBOX_HOLD_HEADER: Final = "dss-outbox-hold"
-"""Replaces that header in a row that is sent only to be cancelled. The message's `dedup_id` then
-drops only other sends of the same row. From feature level 8, that is a replicated rule.
+"""Replaces `OUTBOX_HEADER` in a row that is sent only to be cancelled. The message's `dedup_id`
+then drops only other sends of the same row. From feature level 8, that is a replicated rule.
 """
 LARGE_VALUE_START: Final = b"\0dss-large "
 """Begins a reference to data in the cache, such as the stub of a large Celery message."""

@@ -43,6 +43,7 @@ _OPTIONS: Final = (
     "imports",
     "schedules",
     "outbox",
+    "outbox_schema",
 )
 _TASK_DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400.0}
 """Django's own backends do not retry a task, and its API expects results to be stored."""
@@ -50,6 +51,8 @@ _SEND_OPTIONS: Final = ("key", "unique_id")
 
 _clients: Final[dict[str, Client]] = {}
 """One client for each set of connection options, because Django creates a backend per thread."""
+_outboxes: Final[dict[str, TaskOutbox | None]] = {}
+"""One outbox for each set of its options. Under ASGI, each request has a backend of its own."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,18 +105,27 @@ class DssBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no types
                 f"TASKS: queue_settings names {min(unknown)!r}: correct it, or add it to QUEUES"
             )
         self.supports_get_result = self.result_ttl_s is not None
-        self._outbox = self.outbox_for(Worker())
+        key = repr(self.options_named(("outbox", "outbox_schema")))
+        if key not in _outboxes:
+            _outboxes.setdefault(key, self.outbox_for(Worker()))
+        self._outbox = _outboxes[key]
 
     def outbox_for(self, worker: Worker) -> TaskOutbox | None:
         """Give a worker the outbox of the option "outbox", if that is set."""
         database = self.options.get("outbox")
+        schema = self.options.get("outbox_schema")
         if database is None:
+            if schema is not None:
+                raise ImproperlyConfigured('TASKS: "outbox_schema" needs the option "outbox"')
             return None
         if not isinstance(database, str) or database not in django_settings.DATABASES:
             raise ImproperlyConfigured(
                 f'TASKS: "outbox" is a key of DATABASES, such as "default", not {database!r:.60}'
             )
-        return TaskOutbox(worker, using=database)
+        try:
+            return TaskOutbox(worker, using=database, schema=schema)
+        except Invalid as error:
+            raise ImproperlyConfigured(f"TASKS: {error.message}") from None
 
     def options_named(self, names: Sequence[str]) -> dict[str, Any]:
         """Return those of these OPTIONS that are set."""
@@ -155,11 +167,11 @@ class DssBackend(BaseTaskBackend):  # type: ignore[misc] # Django has no types
         kind = TaskKind(
             "django", round(1_000 * (self.result_ttl_s or 0)), fitting_name(path)
         ).header
+        settings = self._queue_settings.get(queue)
         if self._outbox is not None:
-            call = rows.Call(path, queue, body, options, kind, tag)
+            call = rows.Call(path, queue, body, options, kind, settings, tag)
             self._outbox._insert([rows.new_row(own_id, call, KEEP_S + (self.result_ttl_s or 0))])
         else:
-            settings = self._queue_settings.get(queue)
             message = task_message(body, submission.id, kind, options)
             self.client.run(lambda aio: sending.send_task(aio, queue, path, message, settings))
         record = Record(submission, path, plain_args, plain_kwargs, queue, "")

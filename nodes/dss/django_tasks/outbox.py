@@ -14,6 +14,8 @@ RELAY_WAIT_S: Final = 10.0
 class TaskOutbox(Outbox):
     """The outbox of a `DssBackend`."""
 
+    _schema_setting = 'add "outbox_schema" to the OPTIONS of TASKS'
+
     def wait_for_relay(self, row_id: str) -> None:
         """Wait until a task's row has left the state `pending`, or raise Unavailable."""
         deadline_s = time.monotonic() + RELAY_WAIT_S

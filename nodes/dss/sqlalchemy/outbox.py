@@ -2,10 +2,10 @@
 
 import warnings
 import weakref
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, overload
 
-from sqlalchemy import Connection, Engine, Table, Transaction, TwoPhaseTransaction
+from sqlalchemy import Connection, Engine, Table, Transaction
 from sqlalchemy.orm import Session, scoped_session
 
 # Importing these needs greenlet.
@@ -20,11 +20,14 @@ from dss.base.errors import Invalid
 from dss.client.checks import Duration
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox.base import KEEP_S, UNCOMMITTED, OutboxBase, check_task
-from dss.client.worker.outbox.database import Database
+from dss.client.worker.outbox.database import Database, Rows
 from dss.client.worker.outbox.rows import NewRow
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
-from dss.sqlalchemy.databases import database_of, name_of
+from dss.sqlalchemy.binds import connection_for
+from dss.sqlalchemy.databases import database_of
+from dss.sqlalchemy.links import note_lender
+from dss.sqlalchemy.notifications import notify_after_commit
 from dss.sqlalchemy.unawaited import UnawaitedSends
 
 type Blocking = Session | scoped_session[Any] | Connection
@@ -44,6 +47,10 @@ class Outbox(OutboxBase):
         table: the result of `outbox_table`.
         keep: seconds for which a relayed row stays in the table, after its task has become due and
             in addition to the task's `result_ttl`. Lookups of the task's id use the row.
+        schema: the schema that has the table, which on MySQL is a database. By default, it is the
+            table's own, or else [the default one](outbox.md#choosing-the-table).
+        other_engines: engines that reach the same table by another address or user, such as
+            through a pooler. Their transactions may send too. It can be set later, like `engine`.
 
     Example:
         from sqlalchemy import MetaData, create_engine
@@ -68,16 +75,20 @@ class Outbox(OutboxBase):
         table: Table,
         *,
         keep: Duration = KEEP_S,
+        schema: str | None = None,
+        other_engines: Sequence[Engine | AsyncEngine] = (),
     ) -> None:
         if not (isinstance(table, Table) and "keep_ms" in table.columns):
             raise Invalid(f"table is the result of outbox_table(metadata), not {table!r:.60}")
         self.engine = engine
+        self.other_engines = other_engines
         self._table = table
         self._unawaited = UnawaitedSends()
         self._last_transaction: Callable[[], Transaction | None] = lambda: None
         if engine is not None:
             self._engine()
-        super().__init__(worker, keep)
+        self._other_engines()
+        super().__init__(worker, keep, schema)
 
     @overload
     def send[**P](
@@ -101,7 +112,8 @@ class Outbox(OutboxBase):
         does not contact DSS, and does not commit. For options, pass `task.with_options(…)`.
 
         Raises:
-            Invalid: the arguments or options are invalid. Nothing has been written.
+            Invalid: the arguments or options are invalid, or the transaction may not reach the
+                relay's table. Nothing has been written.
         """
         check_task(task)
         rows = self._rows([task.prepare(*args, **kwargs)])
@@ -137,34 +149,23 @@ class Outbox(OutboxBase):
         )
 
     def _insert(self, session: Blocking, rows: list[NewRow]) -> None:
-        if isinstance(session, Connection):
-            connection = session
-        else:
-            connection = session.connection(bind_arguments={"clause": self._table.insert()})
-        engine = self._engine()
-        database = database_of(engine, self._table)
-        if connection.engine is not engine:
-            self._check_same_database(connection.engine, engine)
-            database = database_of(connection.engine, self._table)._replace(table=database.table)
-        # PostgreSQL cannot prepare a transaction that has sent a notification.
-        may_notify = not isinstance(connection.get_transaction(), TwoPhaseTransaction)
-        for sql, parameters in self._statements(database, rows, may_notify=may_notify):
-            connection.exec_driver_sql(sql, tuple(parameters))
+        def execute(sql: str, parameters: Sequence[Any]) -> Rows:
+            result = connection.exec_driver_sql(sql, tuple(parameters))
+            return result.all() if result.returns_rows else ()
+
+        database = self._database()
+        connection = connection_for(session, self._table, self._engine(), self._other_engines())
+        note_lender(connection)
+        database = database._replace(paramstyle=connection.dialect.paramstyle)
+        self._write(database, rows, execute)
+        if rows and database.dialect == "postgresql":
+            notify_after_commit(connection, self._notifications)
         if (transaction := connection.get_transaction()) is not None:
             self._last_transaction = weakref.ref(transaction)
 
     def _check_committed(self) -> None:
         if (transaction := self._last_transaction()) is not None and transaction.is_active:
             warnings.warn(UNCOMMITTED, RuntimeWarning, stacklevel=5)
-
-    def _check_same_database(self, used: Engine, relayed: Engine) -> None:
-        """Refuse rows that no relay would read. Hosts may differ, as with a connection pooler."""
-        kinds = {database_of(engine, self._table).dialect for engine in (used, relayed)}
-        if len(kinds) > 1 or name_of(used) != name_of(relayed):
-            raise Invalid(
-                f"the session uses the database {name_of(used)!r}, but the outbox relays from "
-                f"{name_of(relayed)!r}. Set outbox.engine to the session's engine"
-            )
 
     def _engine(self) -> Engine:
         engine = getattr(self.engine, "sync_engine", self.engine)
@@ -175,5 +176,14 @@ class Outbox(OutboxBase):
             )
         return engine
 
+    def _other_engines(self) -> list[Engine]:
+        if isinstance(self.other_engines, Sequence):
+            engines: list[Any] = [
+                getattr(other, "sync_engine", other) for other in self.other_engines
+            ]
+            if all(isinstance(engine, Engine) for engine in engines):
+                return engines
+        raise Invalid("other_engines is a list of Engine or AsyncEngine objects")
+
     def _database(self) -> Database:
-        return database_of(self._engine(), self._table)
+        return database_of(self._engine(), self._table, self._schema)

@@ -1,4 +1,4 @@
-"""Real PostgreSQL and MariaDB servers for tests, each on a Unix socket in a temporary folder."""
+"""Real PostgreSQL, MariaDB and MySQL servers for tests, each on a Unix socket in a temporary folder."""
 
 import os
 import pwd
@@ -19,7 +19,7 @@ import pytest
 from helpers.controlled_clock import external_server
 
 
-def _program(name: str, package: str) -> str:
+def server_program(name: str, package: str) -> str:
     """Return the path of a server program, or skip the test if it is not installed.
 
     Debian does not put PostgreSQL's programs on PATH, so its directories are searched too.
@@ -77,32 +77,34 @@ def _running(
 
 
 @contextmanager
-def postgres_server() -> Iterator[str]:
-    """Run a PostgreSQL server and yield its DSN."""
-    initdb, postgres = (_program(name, "postgresql") for name in ("initdb", "postgres"))
+def postgres_server(**settings: object) -> Iterator[str]:
+    """Run a PostgreSQL server with some settings, and yield its DSN."""
+    initdb, postgres = (server_program(name, "postgresql") for name in ("initdb", "postgres"))
     with _folder() as (folder, user):
         data = f"{folder}/data"
         make = [initdb, "--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", data]
         subprocess.run(make, user=user, cwd=folder, stdout=subprocess.DEVNULL, check=True)
         run = [postgres, "-D", data, "-k", folder, "-c", "listen_addresses=", "-c", "fsync=off"]
+        run += [f"--{name}={value}" for name, value in settings.items()]
         dsn = f"host={folder} user=postgres dbname=postgres"
         with _running(run, folder, user, lambda: psycopg.connect(dsn).close()):
             yield dsn
 
 
 @contextmanager
-def pgbouncer(server_folder: str) -> Iterator[str]:
+def pgbouncer(server_folder: str, pool_size: int = 20) -> Iterator[str]:
     """Run PgBouncer in transaction mode before a `postgres_server`, and yield its socket's folder.
 
     Consecutive transactions use different sessions of the server, if the pool has several.
     """
-    program = _program("pgbouncer", "pgbouncer")
+    program = server_program("pgbouncer", "pgbouncer")
     with _folder() as (folder, user):
         Path(folder, "users").write_text('"postgres" ""\n')
         Path(folder, "ini").write_text(
             f"[databases]\n* = host={server_folder} port=5432\n"
             f"[pgbouncer]\nunix_socket_dir = {folder}\nlisten_port = 5432\nauth_type = trust\n"
             "auth_file = users\npool_mode = transaction\nserver_round_robin = 1\n"
+            f"default_pool_size = {pool_size}\n"
         )
         dsn = f"host={folder} user=postgres dbname=postgres"
         # It has no handler for SIGQUIT, which a shell's background job ignores.
@@ -115,15 +117,36 @@ def pgbouncer(server_folder: str) -> Iterator[str]:
 @contextmanager
 def mariadb_server() -> Iterator[dict[str, Any]]:
     """Run a MariaDB server and yield the keyword arguments for `pymysql.connect`."""
-    mariadbd = _program("mariadbd", "mariadb-server-core")
+    mariadbd = server_program("mariadbd", "mariadb-server-core")
     with _folder() as (folder, user):
-        run = [
-            mariadbd, "--no-defaults", f"--datadir={folder}", f"--socket={folder}/socket",
-            "--skip-networking", "--skip-grant-tables", "--innodb-flush-method=nosync",
-        ]  # fmt: skip
-        # Without ssl_disabled, every connection loads all of the system's CA certificates.
-        where = {"unix_socket": f"{folder}/socket", "user": "root", "ssl_disabled": True}
-        with _running(run, folder, user, lambda: os.stat(where["unix_socket"])):
-            with pymysql.connect(**where) as connection, connection.cursor() as cursor:
-                cursor.execute("CREATE DATABASE test")
-            yield {**where, "database": "test"}
+        command = [mariadbd, "--no-defaults", f"--datadir={folder}", "--innodb-flush-method=nosync"]
+        with _serving_mysql(command, folder, user) as where:
+            yield where
+
+
+@contextmanager
+def mysql_server() -> Iterator[dict[str, Any]]:
+    """Run a server of MySQL itself, and yield the keyword arguments for `pymysql.connect`."""
+    # MariaDB also installs a `mysqld`, so `.ci/run` gives MySQL's another name.
+    found = shutil.which("mysqld-oracle") or shutil.which("mysqld")
+    if found is None or b"MariaDB" in subprocess.check_output([found, "--version"]):
+        pytest.skip("MySQL is not installed (.ci/run install)")
+    with _folder() as (folder, user):
+        command = [os.path.realpath(found), "--no-defaults", f"--datadir={folder}/data"]
+        command += ["--skip-log-bin", "--performance-schema=OFF", "--innodb-redo-log-capacity=8M"]
+        if user:  # The program may be in root's home, which `nobody` cannot read.
+            command.append("--user=root")
+        subprocess.run([*command, "--initialize-insecure"], capture_output=True, check=True)
+        with _serving_mysql([*command, "--mysqlx=OFF"], folder, None) as where:
+            yield where
+
+
+@contextmanager
+def _serving_mysql(command: list[str], folder: str, user: str | None) -> Iterator[dict[str, Any]]:
+    run = [*command, f"--socket={folder}/socket", "--skip-networking", "--skip-grant-tables"]
+    # Without ssl_disabled, every connection loads all of the system's CA certificates.
+    where = {"unix_socket": f"{folder}/socket", "user": "root", "ssl_disabled": True}
+    with _running(run, folder, user, lambda: os.stat(where["unix_socket"]), signal.SIGKILL):
+        with pymysql.connect(**where) as connection, connection.cursor() as cursor:
+            cursor.execute("CREATE DATABASE test")
+        yield {**where, "database": "test"}

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 from psycopg.conninfo import conninfo_to_dict
 
-from helpers.processes.sql_servers import mariadb_server, postgres_server
+from helpers.processes.sql_servers import mariadb_server, mysql_server, postgres_server
 
 
 @pytest.fixture(scope="module")
@@ -16,11 +16,12 @@ def server_url():
     with ExitStack() as stack:
 
         @cache
-        def start(backend):
+        def start(backend, is_oracle=False):
             if backend == "postgresql":
                 host = conninfo_to_dict(stack.enter_context(postgres_server()))["host"]
                 return sa.URL.create(backend, "postgres", database="postgres", query={"host": host})
-            path = stack.enter_context(mariadb_server())["unix_socket"]
+            server = mysql_server() if is_oracle else mariadb_server()
+            path = stack.enter_context(server)["unix_socket"]
             return sa.URL.create(backend, "root", database="test", query={"unix_socket": path})
 
         yield start
@@ -28,13 +29,16 @@ def server_url():
 
 @pytest.fixture
 def new_database(server_url, tmp_path):
-    """Return a function that creates a database for a driver, and returns its URL."""
+    """Return a function that creates a database for a driver, and returns its URL.
 
-    def create(driver):
+    A driver for MySQL gets MariaDB, unless `is_oracle` is set.
+    """
+
+    def create(driver, is_oracle=False):
         backend, name = driver.partition("+")[0], f"db{uuid4().hex}"
         if backend == "sqlite":
             return f"{driver}:///{tmp_path / name}"
-        server = server_url(backend)
+        server = server_url(backend, is_oracle)
         url = server.set(drivername=f"{backend}+{'pymysql' if backend == 'mysql' else 'psycopg'}")
         engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
         with engine.connect() as connection:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from outbox_lab import Abort, DjangoSender, SqlAlchemySender
 
 from dss.client import Worker, connect
-from dss.client.worker.outbox import forwarding, relay, table
+from dss.client.worker.outbox import forwarding, reader, relay, table
 
 SENDER_STEPS = ("before send", "after send", "in savepoint", "before commit", "after commit")
 RELAY_STEPS = (
@@ -65,7 +65,7 @@ async def send_until_killed(sender, task, name, crash):
 
 
 def add_relay_steps(crash):
-    due, send, mark_sent = table.Table.due, forwarding._send_batch, table.Table.mark_sent
+    due, send, mark_sent = reader.Reader.due, forwarding._send_batch, table.Table.mark_sent
 
     async def read(*args):
         if rows := await due(*args):
@@ -87,10 +87,10 @@ def add_relay_steps(crash):
     async def lead_without_election(self):
         self._become("leader")
 
-    table.Table.due, forwarding._send_batch, table.Table.mark_sent = read, send_batch, update
+    reader.Reader.due, forwarding._send_batch, table.Table.mark_sent = read, send_batch, update
     # The worst case: several relays believe that they lead, and read the same small batches.
     relay.Relay._campaign = lead_without_election
-    table.BATCH_ROWS = 3
+    table.BATCH_ROWS = reader.BATCH_ROWS = 3
 
 
 async def main(role, api, url, queue, name, step, count):

@@ -108,25 +108,30 @@ class SqlAlchemySender:
         await self._done(self.engine.dispose())
 
 
-def set_up_django(url, **more):
-    import django
+def django_database(url):
+    """Return the entry of DATABASES for a URL."""
     import pymysql
-    from django.conf import settings
 
     url = sa.make_url(url)
     backend = url.get_backend_name()
     if backend == "mysql":
         pymysql.version_info = (2, 2, 1, "final", 0)  # Django checks for a version of mysqlclient.
         pymysql.install_as_MySQLdb()
-    database = {
+    return {
         "ENGINE": f"django.db.backends.{backend.replace('sqlite', 'sqlite3')}",
         "NAME": url.database,
         "USER": url.username or "",
         "HOST": url.query.get("host") or url.query.get("unix_socket", ""),
         "OPTIONS": {"timeout": 60} if backend == "sqlite" else {},
     }
-    apps = ["dss.django.outbox"]
-    settings.configure(DATABASES={"default": database}, INSTALLED_APPS=apps, USE_TZ=True, **more)
+
+
+def set_up_django(url, **more):
+    import django
+    from django.conf import settings
+
+    more = {"DATABASES": {"default": django_database(url)}} | more
+    settings.configure(INSTALLED_APPS=["dss.django.outbox"], USE_TZ=True, **more)
     django.setup()
 
 

@@ -29,6 +29,7 @@ from dss.client.worker import lookups
 from dss.client.worker.outbox import base, relay, table
 from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.database import DatabaseError
+from dss.client.worker.outbox.reader import Reader
 from dss.testing import run_until_empty
 from helpers.processes.dss_up import request
 from helpers.waiting import run, until
@@ -336,7 +337,7 @@ def test_full_queue__keeps_its_order_and_delays_no_other(play, cluster, caplog, 
 
 
 def test_cancel__wins_against_a_relay_that_has_read_the_row(play, monkeypatch):
-    due = table.Table.due
+    due = Reader.due
 
     async def scenario(site):
         task_id = await site.commit(site.echo, "cancelled")
@@ -348,7 +349,7 @@ def test_cancel__wins_against_a_relay_that_has_read_the_row(play, monkeypatch):
                 statuses.append(await site.echo.cancel(task_id))
             return rows
 
-        monkeypatch.setattr(table.Table, "due", cancel_after_read)
+        monkeypatch.setattr(Reader, "due", cancel_after_read)
         async with running(site.worker):
             await site.echo.result(await site.commit(site.echo, "later"))
         assert [status.state for status in statuses] == ["cancelled"]
@@ -368,7 +369,7 @@ def test_cancel__wins_against_a_relay_that_has_read_the_row(play, monkeypatch):
 def test_cancel_of_a_pending_row__spares_a_task_with_the_same_id(
     play, monkeypatch, option, partitions, other, is_read
 ):
-    due = table.Table.due
+    due = Reader.due
 
     async def scenario(site):
         await site.queue.create(partitions=partitions)
@@ -387,7 +388,7 @@ def test_cancel_of_a_pending_row__spares_a_task_with_the_same_id(
             return rows
 
         if is_read:
-            monkeypatch.setattr(table.Table, "due", cancel_after_read)
+            monkeypatch.setattr(Reader, "due", cancel_after_read)
         else:
             statuses.append(await site.echo.cancel(cancelled))
         await run_until_empty(site.worker)
@@ -609,7 +610,7 @@ def test_notification__wakes_the_relay_also_after_a_lost_connection(play, monkey
 
 def test_small_batch__lets_rows_gather_before_the_next_read(play, monkeypatch):
     monkeypatch.setattr(relay, "GATHER_S", 0.3)
-    reads, due = [], table.Table.due
+    reads, due = [], Reader.due
 
     async def recording(self, excluded):
         started_s = time.monotonic()
@@ -618,7 +619,7 @@ def test_small_batch__lets_rows_gather_before_the_next_read(play, monkeypatch):
             reads.append(started_s)
         return rows
 
-    monkeypatch.setattr(table.Table, "due", recording)
+    monkeypatch.setattr(Reader, "due", recording)
 
     async def scenario(site):
         async with running(site.worker):

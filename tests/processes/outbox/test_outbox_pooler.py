@@ -10,6 +10,7 @@ from outbox_lab import create_tables, engine_for, table
 
 from dss.client import Worker
 from dss.client.worker.outbox.connection import Connection
+from dss.client.worker.outbox.reader import Reader
 from dss.client.worker.outbox.table import Table
 from dss.sqlalchemy import Outbox
 from helpers.processes.sql_servers import pgbouncer
@@ -22,8 +23,11 @@ NO_CACHES = {"statement_cache_size": 0, "prepared_statement_cache_size": 0}
 
 
 def session_states(url):
-    """Return the channels and a planner setting of three sessions, which then stay in the pool."""
-    sql = "SELECT ARRAY(SELECT pg_listening_channels()), current_setting('enable_seqscan')"
+    """Return what a relay might leave in three sessions, which then stay in the pool."""
+    sql = (
+        "SELECT ARRAY(SELECT pg_listening_channels()), current_setting('enable_seqscan'), "
+        "ARRAY(SELECT name FROM pg_prepared_statements WHERE statement ~ 'SELECT seq|UPDATE')"
+    )
     where = {"host": url.query["host"], "user": url.username, "dbname": url.database}
     with ExitStack() as stack:
         connections = [stack.enter_context(psycopg.connect(**where)) for _ in range(3)]
@@ -55,7 +59,7 @@ def test_pooled_connection__works_and_leaves_no_state(new_database, driver, conn
                     task_id = await outbox.send(connection, task, number)
                 await rows.connection.listen(lambda: None)
                 assert not rows.connection.is_listening
-                [row] = await rows.due([])
+                [row] = await Reader(rows).due([])
                 assert await rows.mark_sent({row: "1"}) == 1
                 await rows.connection.close()  # This would roll back an uncommitted update.
                 assert (await rows.get(task_id)).state == "sent"
@@ -66,4 +70,4 @@ def test_pooled_connection__works_and_leaves_no_state(new_database, driver, conn
         pooled = direct.update_query_dict({"host": folder})
         before = session_states(pooled)
         run(main(pooled))
-        assert session_states(pooled) == before == [([], "on")] * 3
+        assert session_states(pooled) == before == [([], "on", [])] * 3

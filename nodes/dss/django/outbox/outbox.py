@@ -1,7 +1,8 @@
 """`Outbox`: sends tasks in the transactions of one of Django's databases."""
 
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -13,8 +14,10 @@ from dss.base.errors import Invalid
 from dss.client.checks import Duration
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox.base import KEEP_S, UNCOMMITTED, OutboxBase, check_task
-from dss.client.worker.outbox.database import Database, Response, location_of
-from dss.client.worker.outbox.rows import PENDING, NewRow, Row
+from dss.client.worker.outbox.database import Database, Response, Rows, location_of
+from dss.client.worker.outbox.notifications import NOTIFY
+from dss.client.worker.outbox.rows import NewRow, Row
+from dss.client.worker.outbox.table import ANY_PENDING, ROW_BY_ID
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
 
@@ -45,6 +48,9 @@ class _Link:
                 return Response((), cursor.rowcount)
             return Response(cursor.fetchall(), 0)
 
+    def call(self, function: Callable[[Any], Any], /) -> Any:
+        return function(self.driver)
+
     def close(self) -> None:
         self._wrapper._close()  # `close` would leave a connection to an in-memory database open.
 
@@ -60,6 +66,8 @@ class Outbox(OutboxBase):
         using: the alias of a PostgreSQL, MySQL or SQLite database.
         keep: seconds for which a relayed row stays in the table, after its task has become due and
             in addition to the task's `result_ttl`. Lookups of the task's id use the row.
+        schema: the schema that has the table, which on MySQL is a database. By default, it is
+            [the default one](outbox.md#choosing-the-table).
 
     Example:
         from dss.client import Worker
@@ -73,11 +81,18 @@ class Outbox(OutboxBase):
             return outbox.send(resize, path)
     """
 
+    _schema_setting = "pass schema= to the Outbox"
+
     def __init__(
-        self, worker: WorkerBase[Any], *, using: str = DEFAULT_DB_ALIAS, keep: Duration = KEEP_S
+        self,
+        worker: WorkerBase[Any],
+        *,
+        using: str = DEFAULT_DB_ALIAS,
+        keep: Duration = KEEP_S,
+        schema: str | None = None,
     ) -> None:
         self._alias = using
-        super().__init__(worker, keep)
+        super().__init__(worker, keep, schema)
 
     def send[**P](self, task: SendableTask[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Write a call of `task` in the current transaction, and return the task's id.
@@ -86,7 +101,8 @@ class Outbox(OutboxBase):
         the ORM, it blocks. For options, pass `task.with_options(…)`.
 
         Raises:
-            Invalid: the arguments or options are invalid. Nothing has been written.
+            Invalid: the arguments or options are invalid, or the transaction may not reach the
+                relay's table. Nothing has been written.
         """
         check_task(task)
         return self.send_many([task.prepare(*args, **kwargs)])[0]
@@ -98,14 +114,36 @@ class Outbox(OutboxBase):
         return [row.id for row in rows]
 
     def _insert(self, rows: Sequence[NewRow]) -> None:
-        statements = list(self._statements(self._database(), rows))
-        # After a failed insert, the caller's transaction must not commit without its task.
-        with (
-            transaction.atomic(self._alias, savepoint=False),
-            connections[self._alias].cursor() as cursor,
-        ):
-            for sql, parameters in statements:
-                cursor.execute(sql, parameters)
+        database, wrapper = self._database(), connections[self._alias]
+        # After a failure, the caller's transaction must not commit without its task.
+        with transaction.atomic(self._alias, savepoint=False):
+            if _location(wrapper.settings_dict) != database.location:
+                raise Invalid(
+                    f"the connection {self._alias!r} has been switched to another database than "
+                    "that of DATABASES, where the outbox is relayed. Give each database an alias "
+                    "and an outbox of its own"
+                )
+            self._write(database, rows, self._execute_here)
+            if rows and database.dialect == "postgresql" and self._needs_callback(wrapper):
+                wrapper.on_commit(self._notify)
+
+    def _needs_callback(self, wrapper: Any) -> bool:
+        """Return False if a transaction already notifies the relay, or never commits."""
+        is_registered = any(callback == self._notify for _, callback, _ in wrapper.run_on_commit)
+        return not (is_registered or _is_test_transaction(wrapper))
+
+    def _notify(self) -> None:
+        if self._notifications.allows():
+            driver = connections[self._alias].connection
+            # The application's transaction has committed, so it must not see a failure.
+            with suppress(Exception), closing(driver.cursor()) as cursor:
+                cursor.execute(NOTIFY)
+
+    def _execute_here(self, sql: str, parameters: Sequence[Any]) -> Rows:
+        """Execute a statement in this thread's transaction."""
+        with connections[self._alias].cursor() as cursor:
+            cursor.execute(sql, parameters)
+            return () if cursor.description is None else cursor.fetchall()
 
     def _database(self) -> Database:
         if not apps.is_installed(APP):
@@ -113,29 +151,55 @@ class Outbox(OutboxBase):
                 f'an outbox needs its table: add "{APP}" to INSTALLED_APPS, and run '
                 "`manage.py migrate`"
             )
-        wrapper = connections[self._alias]
-        if wrapper.vendor not in ("postgresql", "mysql", "sqlite"):
-            raise Invalid(f"an outbox needs PostgreSQL, MySQL or SQLite, not {wrapper.vendor}")
-        settings = wrapper.settings_dict
-        host = settings["HOST"] or ""
-        location = location_of(host, settings["PORT"], str(settings["NAME"]))
-        connect = partial(_Link, self._alias)
-        return Database(wrapper.vendor, "format", TABLE, location, location, connect)
-
-    def _visible_rows(self) -> Any:
-        """Return a query for the rows that this thread sees, including its uncommitted ones."""
-        return apps.get_model("dss_outbox", "OutboxRow").objects.using(self._alias)
+        vendor = connections[self._alias].vendor
+        if vendor not in ("postgresql", "mysql", "sqlite"):
+            raise Invalid(f"an outbox needs PostgreSQL, MySQL or SQLite, not {vendor}")
+        settings = connections.settings[self._alias]
+        location = _location(settings)
+        return Database(
+            dialect=vendor,
+            paramstyle="format",
+            table=TABLE,
+            schema=self._schema,
+            default_schema=partial(_default_schema, vendor, settings),
+            schema_setting=self._schema_setting,
+            location=location,
+            source=location,
+            connect=partial(_Link, self._alias),
+        )
 
     def _visible_row(self, row_id: str) -> Row | None:
-        found = self._visible_rows().filter(id=row_id).values_list(*Row._fields).first()
-        return None if found is None else Row.of(found)
+        """Return a row as this thread sees it, also if it is uncommitted."""
+        found = self._execute(self._database(), ROW_BY_ID, [row_id], self._execute_here)
+        return Row.of(found[0]) if found else None
 
     def _check_committed(self) -> None:
         wrapper = connections[self._alias]
-        if not (wrapper.in_atomic_block and self._visible_rows().filter(state=PENDING).exists()):
+        if not wrapper.in_atomic_block:
             return
-        if any(block._from_testcase for block in wrapper.atomic_blocks):  # It never commits.
+        if not self._execute(self._database(), *ANY_PENDING, self._execute_here):
+            return
+        if _is_test_transaction(wrapper):
             raise Invalid(
                 f"{UNCOMMITTED}: use TransactionTestCase, or django_db(transaction=True) in pytest"
             )
         warnings.warn(UNCOMMITTED, RuntimeWarning, stacklevel=5)
+
+
+def _is_test_transaction(wrapper: Any) -> bool:
+    return any(block._from_testcase for block in wrapper.atomic_blocks)
+
+
+def _location(settings: Mapping[str, Any]) -> str:
+    return location_of(settings["HOST"] or "", settings["PORT"], str(settings["NAME"]))
+
+
+def _default_schema(vendor: str, settings: Mapping[str, Any]) -> str | None:
+    options = settings["OPTIONS"]
+    if vendor == "postgresql":  # `"$user"` in the search_path stands for this role.
+        name = options.get("assume_role")
+    elif vendor == "mysql":
+        name = options.get("database") or options.get("db") or settings["NAME"]
+    else:
+        name = "main"
+    return str(name) if name else None

@@ -1,19 +1,19 @@
 """What the outboxes of all integrations share: writing rows, and reading single ones."""
 
 from collections import OrderedDict
-from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Hashable, Iterable, Sequence
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from dss.base.errors import Invalid
 from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
-from dss.client.clock import clock_s
 from dss.client.worker.outbox.connection import Connection
-from dss.client.worker.outbox.database import Database
+from dss.client.worker.outbox.database import Database, Execute, Rows
+from dss.client.worker.outbox.notifications import NotificationLimit
 from dss.client.worker.outbox.rows import SENT, Call, NewRow, Row, new_id, new_row
-from dss.client.worker.outbox.session import CHANNEL
-from dss.client.worker.outbox.table import Statement, Table, insertions, qualified_name
+from dss.client.worker.outbox.schemas import check_schema, find_schema
+from dss.client.worker.outbox.table import Table, insertions
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls
 from dss.client.worker.task_owner import TaskOwner
 
@@ -24,33 +24,34 @@ LOOKUP_IDLE_S: Final = 2.0
 """The connection for lookups closes soon, because a test runner cannot drop a database in use."""
 SENT_ROWS_MAX: Final = 10_000
 """How many relayed rows a process remembers, so that polling a task's status needs no query."""
-NOTIFICATIONS_MAX: Final = 10
-NOTIFICATIONS_S: Final = 0.5
-"""A process notifies the relay at most that often within this time. PostgreSQL commits notifying
-transactions one at a time, and a busy relay polls often anyway.
-"""
 UNCOMMITTED: Final = (
     "the outbox has tasks in a transaction that is still open, so no worker can see them. A test "
     "must commit, instead of rolling its transaction back"
 )
 
 
+class _Schema(NamedTuple):
+    source: Hashable
+    name: str
+
+
 class OutboxBase:
     """The base class of the integrations' `Outbox`. It registers itself with its worker."""
 
-    def __init__(self, worker: TaskOwner, keep: Duration) -> None:
+    def __init__(self, worker: TaskOwner, keep: Duration, schema: str | None) -> None:
         if not hasattr(worker, "_outboxes"):
             raise Invalid(f"an Outbox takes a DSS Worker first, not {type(worker).__name__}")
         worker._check_idle()
         self._keep_s = check_seconds("keep", keep) / 1_000
         if self._keep_s > KEEP_S_MAX:
             raise Invalid(f"keep is at most {KEEP_S_MAX:,} seconds, not {self._keep_s:g}")
+        check_schema(schema)
+        self._schema = schema
         self._worker = worker
         self._tables = WeakKeyDictionary[Client, Table]()
         self._sent_rows = OrderedDict[str, Row]()
-        self._relayed_table: tuple[Hashable, str] | None = None
-        self._notifications = 0
-        self._notifications_until_s = 0.0
+        self._found_schema: _Schema | None = None
+        self._notifications = NotificationLimit()
         worker._outboxes.append(self)
 
     def _database(self) -> Database:
@@ -73,36 +74,30 @@ class OutboxBase:
                     "worker too. Both can use the same table"
                 )
             keep_s = self._keep_s + (task.retry_policy.result_ttl or 0)
-            call = Call(task.name, task.queue, prepared.body, task._send_options, task._kind)
+            settings = self._worker._options.settings_of(task.queue)
+            call = Call(
+                task.name, task.queue, prepared.body, task._send_options, task._kind, settings
+            )
             rows.append(new_row(new_id(), call, keep_s))
         return rows
 
-    def _statements(
-        self, database: Database, rows: Sequence[NewRow], *, may_notify: bool = True
-    ) -> Iterator[Statement]:
-        """Yield the statements that a send executes in the caller's transaction."""
-        yield from insertions(self._qualified(database), rows)
-        if rows and may_notify and database.dialect == "postgresql":
-            if clock_s() >= self._notifications_until_s:
-                self._notifications = 0
-                self._notifications_until_s = clock_s() + NOTIFICATIONS_S
-            self._notifications += 1
-            if self._notifications <= NOTIFICATIONS_MAX:
-                yield f"NOTIFY {CHANNEL}", ()
+    def _write(self, database: Database, rows: Sequence[NewRow], execute: Execute) -> None:
+        """Insert rows in the caller's transaction."""
+        for sql, parameters in insertions(database, rows):
+            self._execute(database, sql, parameters, execute)
 
-    def _qualified(self, database: Database) -> Database:
-        """Name the table with the schema in which a relay finds it.
-
-        The caller's transaction may have a tenant's `search_path`, with another table of that name.
-        """
-        if database.dialect != "postgresql" or "." in database.table:
-            return database
-        if self._relayed_table is None or self._relayed_table[0] != database.source:
-            try:
-                self._relayed_table = database.source, qualified_name(database)
-            except Exception:  # The caller's own connection may still work.
-                return database
-        return database._replace(table=self._relayed_table[1])
+    def _execute(
+        self, database: Database, sql: str, parameters: Sequence[Any], execute: Execute
+    ) -> Rows:
+        """Execute a statement on the caller's connection, for the table that the relays read."""
+        found = self._found_schema
+        if found is None or found.source != database.source:
+            found = self._found_schema = _Schema(database.source, find_schema(database, execute))
+        try:
+            return execute(database.render(sql, found.name), parameters)
+        except Exception:
+            self._found_schema = None  # A migration may have moved the table.
+            raise
 
     # --- lookups ----------------------------------------------------------------------------
 

@@ -39,6 +39,7 @@ _log = logging.getLogger("dss.worker")
 class Outgoing(NamedTuple):
     row: Row
     arguments: dict[str, Any]
+    queue_settings: dict[str, Any] | None
 
 
 class Outcomes:
@@ -100,6 +101,7 @@ def outgoing(rows: Sequence[Row], outcomes: Outcomes) -> Iterator[Outgoing]:
     for row in rows:
         try:
             message = decode_message(row.message or b"")
+            settings = message.queue_settings()
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             outcomes.add_refused(row, f"its row cannot be read: {error}")
             continue
@@ -107,7 +109,7 @@ def outgoing(rows: Sequence[Row], outcomes: Outcomes) -> Iterator[Outgoing]:
         if message.has_expired(age_ms):
             outcomes.expired.append(row._replace(message=None))
         else:
-            yield Outgoing(row, message.with_task_id(row.id).arguments(age_ms))
+            yield Outgoing(row, message.with_task_id(row.id).arguments(age_ms), settings)
 
 
 async def forward(
@@ -117,7 +119,7 @@ async def forward(
     outcomes: Outcomes,
     time_limit_s: float = SEND_S,
 ) -> None:
-    """Send messages, and add their outcomes. Create a missing queue as `worker` declares it.
+    """Send messages, and add their outcomes. Create a missing queue as the sender would.
 
     Raises:
         DssError: the queue takes no messages now. The remaining ones have no outcome.
@@ -149,8 +151,7 @@ async def _send_in_order(
             if not may_create:
                 raise
             may_create = False
-            await create_queue(queue, worker._options.settings_of(queue.name))
-            worker._on_queue_created(queue.name)
+            await _create(queue, batch, worker)
             waiting.appendleft(batch)
         except DssError as error:
             is_full = error.code == "queue_full"
@@ -164,6 +165,15 @@ async def _send_in_order(
             else:
                 reason = f"queue {queue.name!r} has refused it: {error.message}"
                 outcomes.add_refused(batch[0].row, reason)
+
+
+async def _create(queue: Queue, batch: Sequence[Outgoing], worker: TaskOwner) -> None:
+    """Create a queue with its senders' settings, or else with those of the relay's worker."""
+    settings = next(filter(None, [item.queue_settings for item in batch]), None)
+    await create_queue(queue, settings or worker._options.settings_of(queue.name))
+    # This worker cannot tell whether the queue of another worker's task is misspelt.
+    if not settings and _task_name(batch[0].row) in worker._tasks:
+        worker._on_queue_created(queue.name)
 
 
 class _PartlySentError(Exception):

@@ -28,8 +28,9 @@ from dss.client.worker.outbox.base import OutboxBase
 from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.database import DatabaseError
 from dss.client.worker.outbox.forwarding import SEND_S, Outcomes, forward, outgoing
+from dss.client.worker.outbox.reader import QUEUES_MAX, Reader
 from dss.client.worker.outbox.rows import Row, now_ms
-from dss.client.worker.outbox.table import BATCH_ROWS, Backlog, Table
+from dss.client.worker.outbox.table import BATCH_ROWS, COUNT_ROWS_MAX, Backlog, Table
 
 LOCK_PREFIX: Final = "dss/outbox/"
 LOCK_TTL_S: Final = 5.0
@@ -47,11 +48,11 @@ LISTENING_POLL_S: Final = 2.0
 UNELECTED_POLL_S: Final = 1.0
 STANDBY_POLL_S: Final = 60.0
 FAILURE_BACKOFF: Final = Backoff(0.1, 5.0, jitter=True)
-"""The intervals after a failure of the database, the election or a queue."""
+"""The intervals after a failure of the election or a queue."""
+DATABASE_BACKOFF: Final = Backoff(0.1, 2.0, jitter=True)
+"""With the connection's `OVERDUE_S`, this bounds the recovery after an outage of the database."""
 SLOW_QUEUE_S: Final = 0.5
 """How long the next read waits for a queue. It then leaves out that queue's rows."""
-WAITING_QUEUES_MAX: Final = 30_000
-"""Each waiting queue is a parameter of the next read."""
 WAITING_QUEUE_S: Final = 0.05
 """What each waiting queue adds to the backoff of the others, so that retries delay no sends."""
 CLEANUP_S: Final = 60.0
@@ -76,6 +77,7 @@ class Relay:
         self._client = client
         self._table = Table(Connection(outbox._database()))
         self._name = f"outbox {self._table.connection.database.table}"
+        self._reader = Reader(self._table)
         self._outcomes = Outcomes(self._table)
         self._role: Role = "standby"
         self._wake = asyncio.Event()
@@ -209,7 +211,7 @@ class Relay:
                 has_more |= await self._clean_up()
             except DatabaseError as error:
                 self._on_database_error(error)
-                await asyncio.sleep(FAILURE_BACKOFF.delay_s(failures))
+                await asyncio.sleep(DATABASE_BACKOFF.delay_s(failures))
                 failures += 1
                 continue
             if self._unreadable_since_s is not None:
@@ -252,19 +254,21 @@ class Relay:
     async def _step(self) -> bool:
         """Relay one batch of rows. Return True if the next read should follow at once."""
         # A queue that stops being busy during these statements may have added further outcomes.
-        excluded = list(self._busy)
+        excluded = set(self._busy)
         await self._outcomes.save()
-        if len(excluded) > WAITING_QUEUES_MAX:
+        if len(excluded) > QUEUES_MAX:
             return False
         started_s = clock_s()
         deadline_s = started_s + SEND_S
-        due = await self._table.due(excluded)
+        due = await self._reader.due(excluded)
         if 0 < len(due) < BATCH_ROWS:
             self._read_at_s = started_s + GATHER_S
         by_queue: dict[str, list[Row]] = {}
         for row in due:
             by_queue.setdefault(row.queue, []).append(row)
         if not by_queue:
+            if self._reader.has_more:
+                return True
             self._failures = {
                 name: self._failures[name] for name in self._failures.keys() & excluded
             }
@@ -359,9 +363,11 @@ class Relay:
             self._logged_s = -math.inf
         elif clock_s() >= self._logged_s + LOG_S:
             self._logged_s = clock_s()
+            rows = self._backlog.rows
             _log.warning(
-                "%s: the relay is %.0f s behind, with %d rows pending, of which %d were refused%s",
-                self._name, lag_s, self._backlog.rows, lag.refused, self.cause(),
+                "%s: the relay is %.0f s behind, with %s rows pending, of which %d were refused%s",
+                self._name, lag_s, rows if rows < COUNT_ROWS_MAX else f"at least {rows}",
+                lag.refused, self.cause(),
             )  # fmt: skip
 
     def cause(self) -> str:

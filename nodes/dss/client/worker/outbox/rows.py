@@ -19,7 +19,7 @@ from dss.base.limits import (
     NAME_BYTES_MAX,
 )
 from dss.base.names import has_dot_segment, size_if_too_long
-from dss.base.task_formats import DJANGO_HEADER, OUTBOX_HEADER
+from dss.base.task_formats import DJANGO_HEADER, OUTBOX_HEADER, OUTBOX_SETTINGS_HEADER
 from dss.base.task_ids import (
     ID_HEADER,
     KIND_HEADER,
@@ -52,7 +52,8 @@ class StoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
 
     body: msgspec.Raw
     dedup_id: _DedupId
-    headers: Annotated[dict[_HeaderText, _HeaderText], Meta(max_length=HEADERS_MAX)]
+    headers: Annotated[dict[_HeaderText, _HeaderText], Meta(max_length=HEADERS_MAX + 1)]
+    """With `OUTBOX_SETTINGS_HEADER`, which is not sent. 0.4.0 would refuse a field for it."""
     key: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] | None = None
     delay_ms: Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)] = 0
     at_ms: Annotated[int, Meta(ge=0, le=2**62)] | None = None
@@ -82,12 +83,19 @@ class StoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
             return str(msgspec.json.decode(self.body)["task"])
         return None
 
+    def queue_settings(self) -> dict[str, Any] | None:
+        """Return the sender's entry of `queue_settings` for the row's queue, if it has one."""
+        text = self.headers.get(OUTBOX_SETTINGS_HEADER)
+        return None if text is None else msgspec.json.decode(text, type=dict[str, Any])
+
     def arguments(self, age_ms: int) -> dict[str, Any]:
         """Return the request's arguments. The delay and the TTL began when the row was created."""
+        headers = self.headers.copy()
+        headers.pop(OUTBOX_SETTINGS_HEADER, None)
         arguments = {
             "body_json": bytes(self.body),
             "dedup_id": self.dedup_id,
-            "headers": self.headers,
+            "headers": headers,
             "key": self.key,
             "delay_ms": max(0, self.delay_ms - age_ms) or None,
             "at_ms": self.at_ms,
@@ -111,6 +119,8 @@ class Call(NamedTuple):
     """The options of `Queue.send`."""
     kind: str
     """The `header` of the task's `TaskKind`."""
+    settings: Mapping[str, Any] | None
+    """The entry of `queue_settings` with which a relay creates the queue if it is missing."""
     id_suffix: str = ""
     """What follows the row's id in the task's id."""
 
@@ -186,6 +196,8 @@ def new_row(row_id: str, call: Call, keep_s: float) -> NewRow:
         message = decode_message(data)
     except msgspec.ValidationError as error:
         raise Invalid(f"{task} has an invalid option: {error}") from None
+    if len(message.headers) - bool(call.settings) > HEADERS_MAX:
+        raise Invalid(f"{task} has too many headers: with those of DSS, at most {HEADERS_MAX}")
     created_ms = now_ms()
     wait_ms = message.wait_ms(created_ms)
     if message.delay_ms and message.at_ms is not None:
@@ -203,6 +215,8 @@ def encode_message(row_id: str, call: Call) -> bytes:
     fields = task_message(call.body, row_id + call.id_suffix, call.kind, options)
     fields["body"] = msgspec.Raw(fields.pop("body_json"))
     fields["headers"][OUTBOX_HEADER] = row_id
+    if call.settings:
+        fields["headers"][OUTBOX_SETTINGS_HEADER] = msgspec.json.encode(call.settings).decode()
     return msgspec.json.encode(fields)
 
 

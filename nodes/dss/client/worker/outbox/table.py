@@ -3,19 +3,20 @@
 The table has these columns, besides those of `Row` and `NewRow`:
 
 * `seq`: the primary key, which the database increments. It is the order of the sends.
-* `due_ms`: for a pending row, 0, or when a refused row is retried. For others, when to delete them.
+* `due_ms`: for a pending row, 0, or when a refused row is retried, or a negative number if the row
+  is parked (`reader.py`). For other rows, when to delete them.
 
 One index, on (state, due_ms, seq), serves the relay. Another one finds an `id`.
 """
 
+import hashlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import closing
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from dss.base.limits import KIB, MIB
 from dss.client.worker.outbox.connection import Connection
-from dss.client.worker.outbox.database import Database
+from dss.client.worker.outbox.database import TABLE, Database, Rows, Statement
 from dss.client.worker.outbox.rows import (
     CANCELLED,
     EXPIRED,
@@ -32,16 +33,35 @@ BATCH_BYTES: Final = 4 * MIB
 """With the next limit, this bounds the messages that one read or one insert holds."""
 _SMALL_BYTES: Final = 16 * KIB
 _INSERT_ROWS: Final = 100
+PARK_ROWS: Final = 900
+"""Parking needs one parameter per row."""
+COUNT_ROWS_MAX: Final = 1_000
+"""A count stops at this many rows, so that its cost does not grow with the backlog."""
 ERROR_CHARS_MAX: Final = 1_000
 
 _COLUMNS: Final = "seq, id, queue, state, created_ms, message_id, error"
 _IS_PENDING: Final = f"state = '{PENDING}'"
+_IN_RANGE: Final = (
+    f"FROM {TABLE} WHERE {_IS_PENDING} AND due_ms BETWEEN ? AND ? ORDER BY due_ms, seq"
+)
+"""The pending rows in a range of `due_ms`, in the order of the index."""
+_DUE_MS_MIN: Final = -(2**62)
+_DUE_MS_MAX: Final = 2**62
 
-Statement = tuple[str, Sequence[Any]]
+ROW_BY_ID: Final = f"SELECT {_COLUMNS}, message FROM {TABLE} WHERE id = ?"
+ANY_PENDING: Final = f"SELECT seq FROM {TABLE} WHERE state = ? LIMIT 1", (PENDING,)
+
+
+class Candidate(NamedTuple):
+    """A pending row, which lacks its message if that is large."""
+
+    row: Row
+    size: int
+    is_parked: bool
 
 
 class Backlog(NamedTuple):
-    """The rows that are not relayed yet."""
+    """The rows that are not relayed yet. From `COUNT_ROWS_MAX`, a count is a lower bound."""
 
     rows: int = 0
     refused: int = 0
@@ -52,7 +72,7 @@ class Backlog(NamedTuple):
 
 def insertions(database: Database, rows: Sequence[NewRow]) -> Iterator[Statement]:
     """Yield the statements that insert the rows in their order."""
-    start = f"INSERT INTO {database.table} ({', '.join(NewRow._fields)}, state, due_ms) VALUES "
+    start = f"INSERT INTO {TABLE} ({', '.join(NewRow._fields)}, state, due_ms) VALUES "
     size_max = max([len(row.message) for row in rows], default=1)
     count = min(_INSERT_ROWS, max(1, BATCH_BYTES // 4 // size_max))
     # aiomysql cannot escape bytes with recent versions of PyMySQL.
@@ -71,28 +91,17 @@ def insertions(database: Database, rows: Sequence[NewRow]) -> Iterator[Statement
             for row in part
         ]
         sql = start + ", ".join([marks] * len(part))
-        yield _in_style(database, sql), tuple(chain.from_iterable(values))
+        yield sql, tuple(chain.from_iterable(values))
 
 
-def qualified_name(database: Database) -> str:
-    """Return a PostgreSQL table's name with the schema in which a new connection finds it."""
-    sql = "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass(?)"
-    with closing(database.connect()) as link:
-        found = link.execute(_in_style(database, sql), [database.table]).rows
-    schema = found[0][0] if found else ""
-    is_plain = schema and "%" not in schema and "?" not in schema
-    return f"{schema}.{database.table}" if is_plain else database.table
+def _parked_range(queue: str) -> tuple[int, int]:
+    """Return the range of `due_ms` of a queue's parked rows, which all have its lower end.
 
-
-def _in_style(database: Database, sql: str) -> str:
-    """Replace each `?` with the driver's placeholder."""
-    if database.paramstyle == "qmark":
-        return sql
-    if database.paramstyle in ("format", "pyformat"):
-        return sql.replace("?", "%s")
-    mark = "$" if database.paramstyle == "numeric_dollar" else ":"
-    first, *others = sql.split("?")
-    return first + "".join(f"{mark}{number}{text}" for number, text in enumerate(others, 1))
+    For a single value, a database might get the order from the primary key, and scan the table.
+    """
+    digest = hashlib.blake2b(queue.encode(), digest_size=8).digest()
+    due_ms = _DUE_MS_MIN + 2 * (int.from_bytes(digest) >> 4)
+    return due_ms, due_ms + 1
 
 
 def _marks(count: int) -> str:
@@ -112,16 +121,13 @@ class Table:
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
-        self._database = database = connection.database
-        self._name = database.table
+        self._is_mysql = connection.database.dialect == "mysql"
         # For a small table, MySQL prefers a scan. That would wait for the rows of open
         # transactions, and its gap locks would block the application's inserts.
-        self._by_key = self._name + (
-            " FORCE INDEX (PRIMARY)" if database.dialect == "mysql" else ""
-        )
+        self._by_key = TABLE + (" FORCE INDEX (PRIMARY)" if self._is_mysql else "")
 
-    async def _select(self, sql: str, *parameters: Any) -> Sequence[Sequence[Any]]:
-        return (await self.connection.execute(_in_style(self._database, sql), parameters)).rows
+    async def _select(self, sql: str, *parameters: Any) -> Rows:
+        return (await self.connection.execute(sql, parameters)).rows
 
     async def _change(
         self, start: str, values: Sequence[Any], rows: Sequence[Row], only: str
@@ -131,30 +137,75 @@ class Table:
         marks = _marks(len(rows))
         sql = f"{start} WHERE seq IN ({marks}) AND id IN ({marks}) AND {_unindexed(only)}"
         parameters = (*values, *[row.seq for row in rows], *[row.id for row in rows])
-        return (await self.connection.execute(_in_style(self._database, sql), parameters)).count
+        return (await self.connection.execute(sql, parameters)).count
 
     async def get(self, row_id: str) -> Row | None:
-        found = await self._select(
-            f"SELECT {_COLUMNS}, message FROM {self._name} WHERE id = ?", row_id
-        )
+        found = await self._select(ROW_BY_ID, row_id)
         return Row.of(found[0]) if found else None
 
-    async def due(self, excluded: Collection[str]) -> list[Row]:
-        """Return the next pending rows in their order, except those of some queues."""
-        others = f" AND queue NOT IN ({_marks(len(excluded))})" if excluded else ""
+    async def first_due(self) -> list[Candidate]:
+        """Return the first rows that are due. Parked rows come first."""
+        return await self._first(_DUE_MS_MIN, now_ms())
+
+    async def first_unparked(self) -> list[Candidate]:
+        return await self._first(0, now_ms())
+
+    async def first_parked(self, queue: str) -> list[Candidate]:
+        return await self._first(*_parked_range(queue))
+
+    async def _first(self, low_ms: int, high_ms: int) -> list[Candidate]:
         found = await self._select(
             f"SELECT {_COLUMNS}, CASE WHEN LENGTH(message) <= {_SMALL_BYTES} THEN message END, "
-            f"LENGTH(message) FROM {self._name} WHERE {_IS_PENDING} AND due_ms <= ?{others} "
-            f"ORDER BY due_ms, seq LIMIT {BATCH_ROWS}",
-            now_ms(), *excluded,
+            f"LENGTH(message), due_ms {_IN_RANGE} LIMIT {BATCH_ROWS}",
+            low_ms, high_ms,
         )  # fmt: skip
+        return [Candidate(Row.of(values), size or 0, due_ms < 0) for *values, size, due_ms in found]
+
+    async def park(self, queues: Collection[str]) -> list[str]:
+        """Park the first due rows, if they belong to one of the queues. Return their queues."""
+        found = await self._select(f"SELECT seq, queue {_IN_RANGE} LIMIT {PARK_ROWS}", 0, now_ms())
+        by_queue: dict[str, list[int]] = {}
+        for seq, queue in found:
+            if queue in queues:
+                by_queue.setdefault(queue, []).append(seq)
+        is_own = _unindexed(f"{_IS_PENDING} AND queue = ?")
+        for queue, seqs in by_queue.items():
+            await self.connection.execute(
+                f"UPDATE {self._by_key} SET due_ms = ? WHERE seq IN ({_marks(len(seqs))}) "
+                f"AND {is_own}",
+                [_parked_range(queue)[0], *seqs, queue],
+            )
+        return [*by_queue]
+
+    async def having_parked(self, queues: Collection[str]) -> list[str]:
+        """Return those of up to `BATCH_ROWS` queues that have parked rows."""
+        if not queues:
+            return []
+        probes = ", ".join([f"(SELECT seq {_IN_RANGE} LIMIT 1)"] * len(queues))
+        ranges = chain.from_iterable(map(_parked_range, queues))
+        [firsts] = await self._select(f"SELECT {probes}", *ranges)
+        return [queue for queue, seq in zip(queues, firsts, strict=True) if seq is not None]
+
+    async def parked_queues(self, count: int) -> set[str]:
+        """Return about `count` of the queues that have parked rows, or all if there are fewer."""
+        queues: set[str] = set()
+        sql = f"SELECT queue, due_ms {_IN_RANGE} LIMIT {BATCH_ROWS}"
+        low_ms = _DUE_MS_MIN
+        while len(queues) < count and (found := await self._select(sql, low_ms, -1)):
+            queues.update(queue for queue, _ in found)
+            _, last_ms = found[-1]
+            low_ms = last_ms + 1  # This skips the other rows of the last queue.
+        return queues
+
+    async def load(self, candidates: Sequence[Candidate]) -> list[Row]:
+        """Return the first rows that fit into a batch, with their messages."""
         rows: list[Row] = []
         total = 0
-        for *values, size in found:
-            total += size or 0
+        for candidate in candidates:
+            total += candidate.size
             if rows and total > BATCH_BYTES:
                 break
-            rows.append(Row.of(values))
+            rows.append(candidate.row)
         return await self._with_large_messages(rows)
 
     async def _with_large_messages(self, rows: list[Row]) -> list[Row]:
@@ -162,7 +213,7 @@ class Table:
         if not large:
             return rows
         found = await self._select(
-            f"SELECT {_COLUMNS}, message FROM {self._name} WHERE id IN ({_marks(len(large))}) "
+            f"SELECT {_COLUMNS}, message FROM {TABLE} WHERE id IN ({_marks(len(large))}) "
             f"AND {_unindexed(_IS_PENDING)}",
             *large,
         )
@@ -194,16 +245,24 @@ class Table:
         return await self._change(start, [text.decode(), retry_at_ms], rows, _IS_PENDING)
 
     async def backlog(self) -> Backlog:
+        # Refused rows are last in the index, so they are counted by themselves.
+        ranges = ((_DUE_MS_MIN, -1), (0, 0), (1, _DUE_MS_MAX))
+        samples = " UNION ALL ".join(
+            f"SELECT * FROM (SELECT created_ms, error {_IN_RANGE} LIMIT {COUNT_ROWS_MAX}) s{number}"
+            for number in range(len(ranges))
+        )
         [(rows, refused, oldest_ms)] = await self._select(
             "SELECT COUNT(*), COUNT(error), MIN(CASE WHEN error IS NULL THEN created_ms END) "
-            f"FROM {self._name} WHERE {_IS_PENDING}"
+            f"FROM ({samples}) samples",
+            *chain.from_iterable(ranges),
         )
         return Backlog(rows, refused, oldest_ms)
 
     async def first_errors(self, count: int) -> list[str]:
         found = await self._select(
-            f"SELECT id, error FROM {self._name} WHERE {_IS_PENDING} AND error IS NOT NULL "
-            f"ORDER BY seq LIMIT {count}"
+            f"SELECT id, error FROM {TABLE} WHERE state = ? AND error IS NOT NULL "
+            f"ORDER BY seq LIMIT {count}",
+            PENDING,
         )
         return [f"{row_id}: {error}" for row_id, error in found]
 
@@ -211,12 +270,12 @@ class Table:
         """Delete some rows that have been kept long enough. Return True if more may be left."""
         has_ended = f"state IN ('{SENT}', '{CANCELLED}', '{EXPIRED}')"
         found = await self._select(
-            f"SELECT {_COLUMNS}, NULL FROM {self._name} WHERE {has_ended} AND due_ms <= ? "
+            f"SELECT {_COLUMNS}, NULL FROM {TABLE} WHERE {has_ended} AND due_ms <= ? "
             f"LIMIT {2 * BATCH_ROWS}",
             now_ms(),
         )
         if found:
-            target = self._name if self._database.dialect == "mysql" else ""
+            target = TABLE if self._is_mysql else ""
             start = f"DELETE {target} FROM {self._by_key}"
             await self._change(start, [], list(map(Row.of, found)), has_ended)
         return len(found) == 2 * BATCH_ROWS

@@ -1,0 +1,82 @@
+"""Chooses the rows that a relay sends next, at a cost that does not depend on those that wait.
+
+No index of the table has the queue, so each read would have to pass over the rows of a queue that
+takes no messages. The relay therefore *parks* such a row once: it sets `due_ms` to a negative
+number that stands for the queue. The index then has each queue's parked rows together, in their
+order, and before all others.
+
+Several relays may read the table. These rules keep the order of a queue's rows:
+
+* Rows are parked in their order, and never unparked.
+* A row that is not parked is sent only if its queue has no parked rows *after* the row was read.
+"""
+
+from collections.abc import Collection, Iterable
+from itertools import islice
+from typing import Final
+
+from dss.client.clock import clock_s
+from dss.client.worker.outbox.rows import Row
+from dss.client.worker.outbox.table import BATCH_ROWS, Table
+
+QUEUES_MAX: Final = 30_000
+"""How many queues with parked rows a relay keeps track of."""
+READ_QUEUES_MAX: Final = 4
+"""The parked rows of that many queues are read at once. Each queue's can be a full batch."""
+DISCOVERY_S: Final = 5.0
+"""While rows are parked, a relay looks this often for the queues that others have parked."""
+
+
+class Reader:
+    """Reads the due rows of one relay.
+
+    Attributes:
+        has_more: True if the last read has stopped early, so that the next should follow at once.
+    """
+
+    def __init__(self, table: Table) -> None:
+        self.has_more = False
+        self._table = table
+        self._parked: dict[str, None] = {}
+        """The queues that may have parked rows, in the order in which they are read."""
+        self._discover_at_s = 0.0
+
+    async def due(self, excluded: Collection[str]) -> list[Row]:
+        """Return the next rows, except those of some queues. Each queue's are in their order."""
+        if not self._parked:  # Usually nothing is parked, and one statement shows that too.
+            head = await self._table.first_due()
+            if any(candidate.is_parked for candidate in head):
+                await self._discover()
+                self.has_more = True
+                return []
+        else:
+            if clock_s() >= self._discover_at_s:
+                await self._discover()
+            head = await self._table.first_unparked()
+            unknown = {candidate.row.queue for candidate in head} - {*self._parked, *excluded}
+            self._note(await self._table.having_parked(unknown))
+        held = {*self._parked, *excluded}
+        free = [candidate for candidate in head if candidate.row.queue not in held]
+        self.has_more = len(head) == BATCH_ROWS
+        if len(free) < len(head):
+            self._note(await self._table.park(held))
+        return [*await self._table.load(free), *await self._parked_rows(excluded)]
+
+    async def _parked_rows(self, excluded: Collection[str]) -> list[Row]:
+        rows: list[Row] = []
+        ready = (queue for queue in self._parked if queue not in excluded)
+        for queue in list(islice(ready, READ_QUEUES_MAX)):
+            head = await self._table.first_parked(queue)
+            del self._parked[queue]
+            if head:
+                self._parked[queue] = None  # The other queues come first next time.
+            rows += await self._table.load(head)
+            self.has_more = True
+        return rows
+
+    async def _discover(self) -> None:
+        self._note(await self._table.parked_queues(QUEUES_MAX))
+        self._discover_at_s = clock_s() + DISCOVERY_S
+
+    def _note(self, queues: Iterable[str]) -> None:
+        self._parked |= dict.fromkeys(queues)

@@ -1,0 +1,32 @@
+"""Wakes the relay after a commit. SQLAlchemy has no event between a commit and a checkin."""
+
+from contextlib import closing
+from functools import partial
+from weakref import ref
+
+from sqlalchemy import Connection
+
+from dss.client.worker.outbox.notifications import NOTIFY, NotificationLimit
+
+
+def notify_after_commit(connection: Connection, limit: NotificationLimit) -> None:
+    """Notify on this connection after its next commit, unless that has two phases."""
+    vars(connection)["_commit_impl"] = partial(_commit_and_notify, ref(connection), limit)
+
+
+def _commit_and_notify(reference: ref[Connection], limit: NotificationLimit) -> None:
+    connection = reference()
+    assert connection is not None
+    del vars(connection)["_commit_impl"]
+    connection._commit_impl()
+    if not limit.allows():
+        return
+    try:
+        with closing(connection.connection.cursor()) as cursor:
+            cursor.execute(NOTIFY)
+        connection.connection.commit()
+    except BaseException as error:
+        connection.invalidate()  # Its state is unknown.
+        # The application's transaction has committed, so it must not see a failure.
+        if not isinstance(error, Exception):
+            raise
