@@ -2,6 +2,7 @@
 
 Both run the application of `benchmarks.outbox_app`, with the same server, driver and number of
 processes. Each task is sent in a transaction that also inserts an order, and must run exactly once.
+A further part compares slow commits that send a task with those that insert a plain row instead.
 """
 
 import argparse
@@ -37,6 +38,11 @@ IDLE_WORKERS = 20
 SETTLE_S = 65.0
 """The count begins after this time. A standby relay first connects after a minute, and SQLAlchemy
 makes eight queries of its own on the first connection of a process.
+"""
+COMMITTERS = 16
+COMMIT_DELAY_MS = 50
+"""Stands for a synchronous standby or a network disk. With less, a small machine's processors would
+limit that many processes, and hide whether their commits wait for each other.
 """
 STALLED_S = 60.0
 """The run fails if tasks are missing, and none has started for this time."""
@@ -76,11 +82,7 @@ class Deployment:
         self._readers: list[asyncio.Task[None]] = []
 
     async def _start(self, role: str) -> None:
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "benchmarks.outbox_app", role, *self._arguments,
-            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, limit=2**26,
-            cwd=Path(__file__).parent.parent,
-        )  # fmt: skip
+        process = await start_app(role, *self._arguments)
         self._processes.append(process)
         await response_of(process)
         if role == "sender":
@@ -141,6 +143,14 @@ class Deployment:
         """Return the time from the beginning of a commit until its task starts."""
         [sender], start = await self._run_tasks(1, 1)
         return 1_000 * (start - sender["last_commit"])
+
+
+async def start_app(*arguments: str) -> asyncio.subprocess.Process:
+    return await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "benchmarks.outbox_app", *arguments,
+        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, limit=2**26,
+        cwd=Path(__file__).parent.parent,
+    )  # fmt: skip
 
 
 async def response_of(process: asyncio.subprocess.Process) -> Any:
@@ -216,7 +226,45 @@ async def latency_goal(servers: Servers, samples: int, results: dict[str, Any]) 
         console.print(f"commit to start, {system}: median {median(found):.1f} ms, "
                       f"maximum {max(found):.1f} ms")  # fmt: skip
     measured = median(latencies_ms["dss"])
-    return Goal("commit to start, median", measured, 20, "ms", at_most=True, floor=250)
+    return Goal("commit to start, median", measured, 5, "ms", at_most=True, floor=20)
+
+
+async def commit_goal(
+    servers: Servers, arguments: argparse.Namespace, results: dict[str, Any]
+) -> Goal:
+    """Compare the commits of many processes with and without a send. No worker runs."""
+    name = servers.postgres.new_database()
+    url = servers.postgres.url(name)
+    create_tables("dss", url)
+    for setting in (f"commit_delay = {1_000 * COMMIT_DELAY_MS}", "commit_siblings = 0"):
+        query(url, f"ALTER DATABASE {name} SET {setting}")
+    rates: dict[str, list[float]] = {"send": [], "insert": []}
+
+    async def commits_per_s(kind: str, seconds: float) -> float:
+        for process in processes:
+            process.stdin.write(f"{json.dumps([seconds, kind == 'send'])}\n".encode())
+        return sum([await response_of(process) for process in processes])
+
+    processes = [
+        await start_app("committer", "dss", url, servers.endpoints, name) for _ in range(COMMITTERS)
+    ]
+    try:
+        await asyncio.gather(*map(response_of, processes))
+        for kind in rates:
+            await commits_per_s(kind, 0.5)  # This opens the connections, and prepares statements.
+        for number in range(arguments.rounds):
+            for kind in [*rates][:: -1 if number % 2 else 1]:
+                rates[kind].append(await commits_per_s(kind, arguments.seconds))
+            line = ", ".join(f"{kind} {found[-1]:,.0f}" for kind, found in rates.items())
+            console.print(f"round {number + 1}, slow commits/s: {line}")
+    finally:
+        for process in processes:
+            process.stdin.close()
+        await asyncio.gather(*(process.wait() for process in processes))
+    results["commits_per_s"] = rates
+    ratios = [send / insert for send, insert in zip(rates["send"], rates["insert"], strict=True)]
+    title = f"slow commits/s of {COMMITTERS} processes, send / insert"
+    return Goal(title, median(ratios), 0.95, "x", floor=0.8)
 
 
 async def idle_goal(servers: Servers, seconds: float, results: dict[str, Any]) -> Goal:
@@ -258,6 +306,8 @@ async def run(arguments: argparse.Namespace) -> None:
                 found.append(await latency_goal(servers, arguments.samples, results))
             if "throughput" in arguments.only:
                 found += await throughput_goals(servers, arguments, results)
+            if "commits" in arguments.only:
+                found.append(await commit_goal(servers, arguments, results))
             if "idle" in arguments.only:
                 found.append(await idle_goal(servers, arguments.idle_seconds, results))
         finally:
@@ -269,7 +319,7 @@ async def run(arguments: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = cli.new_parser("benchmarks.outbox", __doc__, seconds=3.0, rounds=5, output=RESULTS)
-    cli.add_choices(parser, "--only", ("latency", "throughput", "idle"), "parts to run")
+    cli.add_choices(parser, "--only", ("latency", "throughput", "commits", "idle"), "parts to run")
     add = parser.add_argument
     add("--senders", type=cli.positive(int), default=2, help="sender processes, for throughput")
     add("--workers", type=cli.positive(int), default=2, help="worker processes, for throughput")

@@ -6,6 +6,7 @@ Times are those of `time.monotonic`, which all processes of a Linux machine shar
 
 import asyncio
 import json
+import random
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -30,6 +31,10 @@ orders = sa.Table(
     "orders", metadata, sa.Column("id", sa.BigInteger, primary_key=True, autoincrement=False)
 )
 table = outbox_table(metadata)
+jobs = sa.Table(
+    "jobs", metadata, sa.Column("id", sa.BigInteger, primary_key=True), sa.Column("body", sa.Text)
+)
+"""Gets a plain insert instead of a send, for comparison."""
 starts: list[tuple[int, float]] = []
 """The number and the start time of each task that has not been reported yet."""
 
@@ -128,12 +133,31 @@ async def send(app: App, engine: AsyncEngine, numbers: range, batch: int) -> dic
     return times
 
 
+async def commit_for(app: DssApp, engine: AsyncEngine, seconds: float, sends: bool) -> float:
+    """Run one transaction after another, each with a send or a plain insert. Return their rate."""
+    started, count = monotonic(), 0
+    while monotonic() < started + seconds:
+        number = random.getrandbits(62)
+        async with engine.begin() as connection:
+            await connection.execute(orders.insert(), {"id": number})
+            if sends:
+                await app.send(connection, [number])
+            else:
+                await connection.execute(jobs.insert(), {"id": number, "body": f"invoice {number}"})
+        count += 1
+    return count / (monotonic() - started)
+
+
 async def main(role: str, system: str, url: str, endpoints: str, queue: str) -> None:
     driver_url = url.replace("postgresql:", "postgresql+psycopg:")
     engine = create_async_engine(driver_url, pool_size=TRANSACTIONS)
     app = DssApp(engine, endpoints, queue) if system == "dss" else ProcrastinateApp(url)
     if role == "worker":
         await work(app)
+    elif role == "committer":
+        emit("ready")
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            emit(await commit_for(app, engine, *json.loads(line)))
     else:
         emit("ready")
         while line := await asyncio.to_thread(sys.stdin.readline):

@@ -11,7 +11,10 @@ from dss.client.worker.outbox.notifications import NOTIFY, NotificationLimit
 
 def notify_after_commit(connection: Connection, limit: NotificationLimit) -> None:
     """Notify on this connection after its next commit, unless that has two phases."""
-    vars(connection)["_commit_impl"] = partial(_commit_and_notify, ref(connection), limit)
+    if not connection._is_autocommit_isolation():
+        vars(connection)["_commit_impl"] = partial(_commit_and_notify, ref(connection), limit)
+    elif limit.allows():  # The row has been committed, and `commit` may never be called.
+        connection.exec_driver_sql(NOTIFY)
 
 
 def _commit_and_notify(reference: ref[Connection], limit: NotificationLimit) -> None:

@@ -34,8 +34,8 @@ from helpers.waiting import run, until, wait_until
 SESSION_STATE = {
     "postgresql": (
         "SELECT ARRAY(SELECT name FROM pg_settings WHERE source = 'session' "
-        "AND name NOT IN ('search_path', 'TimeZone')), ARRAY(SELECT pg_listening_channels()), "
-        "ARRAY(SELECT name FROM pg_prepared_statements WHERE statement ~ '^SELECT seq.*LIMIT')"
+        "AND name NOT IN ('search_path', 'TimeZone', 'client_encoding', 'transaction_isolation')), "
+        "ARRAY(SELECT pg_listening_channels())"
     ),
     "mysql": "SELECT @@lock_wait_timeout, @@innodb_lock_wait_timeout",
     "sqlite": "PRAGMA busy_timeout",
@@ -208,7 +208,7 @@ class Check:
                     await self.relay_aborts_no_transaction(queue)
             assert (found := await self.session_states()) == before, found
             if self.setup.backend == "postgresql":
-                assert before == [[([], [], [])]] * POOL_SIZE
+                assert before == [[([], [])]] * POOL_SIZE, before
             if self.address is not None:
                 await self.relay_recovers(client, queue)
 

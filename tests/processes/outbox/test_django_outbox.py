@@ -136,3 +136,40 @@ for _ in range(6):
     task_id = count_down.result(task_id, wait=0)
 assert task_id == "done"
 """)
+
+
+@pytest.mark.parametrize("backend", ["postgresql"])
+def test_backend_for_each_request__only_inserts_and_notifies_after_the_commit(execute):
+    execute("""
+import psycopg
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+listener = psycopg.connect(**connection.get_connection_params(), autocommit=True)
+double.enqueue(0)
+listener.execute("LISTEN dss_outbox")
+with CaptureQueriesContext(connection) as queries, transaction.atomic():
+    for number in range(3):
+        tasks.task_backends.create_connection("default").enqueue(double, [number], {})
+    assert len(connection.run_on_commit) == 1
+assert [query["sql"].split()[0] for query in queries] == ["BEGIN", *["INSERT"] * 3, "COMMIT"]
+assert list(listener.notifies(timeout=60, stop_after=1))
+""")
+
+
+@pytest.mark.parametrize("backend", ["postgresql"])
+def test_table_is_out_of_reach__enqueue_fails_and_its_transaction_rolls_back(execute):
+    execute("""
+from django.db import connection
+
+connection.cursor().execute("CREATE SCHEMA acme; ALTER TABLE dss_outbox SET SCHEMA acme")
+connection.cursor().execute("SET search_path = acme")
+with transaction.atomic():
+    with pytest.raises(Invalid, match='add "outbox_schema"'):
+        double.enqueue(1)
+    assert transaction.get_rollback()
+connection.settings_dict = connection.settings_dict | {"NAME": "postgres"}
+connection.close()
+with pytest.raises(Invalid, match="switched to another database"):
+    double.enqueue(1)
+""")

@@ -3,8 +3,9 @@
 import asyncio
 import logging
 import re
+import sqlite3
 import time
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from uuid import uuid4
 
 import pytest
@@ -30,6 +31,7 @@ from dss.client.worker.outbox import base, relay, table
 from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.database import DatabaseError
 from dss.client.worker.outbox.reader import Reader
+from dss.sqlalchemy.links import EngineLink
 from dss.testing import run_until_empty
 from helpers.processes.dss_up import request
 from helpers.waiting import run, until
@@ -456,13 +458,31 @@ def test_connect_event__also_sets_up_the_outboxs_connections(play):
         query(site.url, "CREATE SCHEMA shop; ALTER TABLE dss_outbox SET SCHEMA shop")
         engine = getattr(site.sender.engine, "sync_engine", site.sender.engine)
 
-        @sa.event.listens_for(engine, "connect")
+        @sa.event.listens_for(engine, "connect", insert=True)
         def use_schema(connection, _):
             connection.cursor().execute("SET search_path = shop")
+            connection.commit()
 
         task_id = await site.commit(site.echo, 1)
         async with running(site.worker):
             assert await site.echo.result(task_id) == 1
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["postgresql+psycopg"])
+def test_connect_event_leads_to_another_table__the_relay_warns(play, caplog):
+    async def scenario(site):
+        query(site.url, "CREATE SCHEMA shop; CREATE TABLE shop.dss_outbox (LIKE dss_outbox)")
+
+        @sa.event.listens_for(site.sender.engine, "connect")
+        def use_schema(connection, _):
+            connection.execute("SET search_path = shop")
+
+        await site.commit(site.echo, 1)
+        await run_until_empty(site.worker)
+        assert site.ran == [1]
+        assert "finds that of shop, whose rows are not relayed" in caplog.text
 
     play(scenario)
 
@@ -486,11 +506,10 @@ def test_replaced_engine__is_used_for_lookups_and_the_old_database_is_released(
 
 
 @pytest.mark.parametrize("driver", DRIVERS[:4])
-def test_locked_table__delays_no_lookup_or_shutdown_and_takes_few_connections(
+def test_locked_table__is_named_as_the_cause_and_delays_no_shutdown(
     open_site, play, url, monkeypatch
 ):
-    monkeypatch.setattr(base, "LOOKUP_S", 0.2)
-    monkeypatch.setattr("dss.client.worker.outbox.connection.CLOSE_S", 0.1)
+    monkeypatch.setattr(base, "LOOKUP_S", 60)
     waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ 'id = '"
 
     async def scenario(site):
@@ -498,26 +517,101 @@ def test_locked_table__delays_no_lookup_or_shutdown_and_takes_few_connections(
         with engine_for(blocking_url(url), poolclass=sa.NullPool).begin() as migration:
             migration.exec_driver_sql("LOCK TABLE dss_outbox")
             async with running(site.worker):
-                for _ in range(8):
-                    with pytest.raises(Unavailable, match="does not respond"):
-                        await site.echo.status(task_id)
-                assert len(query(url, waiting)) <= 3
+                with pytest.raises(Unavailable, match="lock timeout"):
+                    await site.echo.status(task_id)
+                assert not query(url, waiting)
         async with open_site(queue=site.worker.queue) as successor, running(successor.worker):
             await until(lambda: successor.ran, 40)
 
     play(scenario)
 
 
-@pytest.mark.parametrize("driver", DRIVERS[:4])
-def test_transaction_has_a_tenants_search_path__its_task_is_still_relayed(play):
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+def test_merged_rows__are_both_known_to_the_queue(play):
     async def scenario(site):
-        query(site.url, "CREATE SCHEMA tenant; CREATE TABLE tenant.dss_outbox (LIKE dss_outbox)")
-        async with site.sender.transaction() as session:
-            await site.sender._done(session.execute(sa.text("SET LOCAL search_path = tenant")))
-            await site.sender.send(session, site.echo, 1)
-        await run_until_empty(site.worker)
-        assert site.ran == [1]
+        task = site.echo.with_options(unique_id="acme", delay=3_600)
+        ids = [await site.commit(task, number) for number in range(2)]
+        await run_until_empty(site.worker, delayed=False)
+        first, second = [await site.queue.status(task_id) for task_id in ids]
+        assert (second.state, second.id) == ("waiting", first.id)
 
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+def test_cancelled_row_is_rerun__a_second_cancellation_stops_the_copy(play):
+    async def scenario(site):
+        await site.queue.create(history=600)
+        task_id = await site.commit(site.echo, 1)
+        assert (await site.echo.cancel(task_id)).state == "cancelled"
+        await site.queue.rerun(task_id)
+        assert (await site.echo.status(task_id)).state == "waiting"
+        assert (await site.echo.cancel(task_id)).state == "cancelled"
+        await run_until_empty(site.worker)
+        assert site.ran == []
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["postgresql+psycopg"])
+def test_burst_of_cancellations__takes_longer_than_a_lookup_may_and_cancels_all(play, monkeypatch):
+    execute = EngineLink.execute
+
+    def slowly(link, sql, parameters):
+        time.sleep(base.LOOKUP_S / 250)
+        return execute(link, sql, parameters)
+
+    async def scenario(site):
+        await site.queue.create()
+        async with site.sender.transaction() as session:
+            ids = await site.sender.send_many(session, map(site.echo.prepare, range(300)))
+        monkeypatch.setattr(EngineLink, "execute", slowly)
+        statuses = await asyncio.gather(*map(site.echo.cancel, ids))
+        assert {status.state for status in statuses} == {"cancelled"}
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+def test_row_of_another_workers_queue__creates_it_as_a_direct_send_would(play, caplog):
+    async def scenario(site):
+        names = [f"ledger-{uuid4().hex}" for _ in range(2)]
+        ledger = Worker(queue=names[0], queue_settings={names[0]: {"ordered": True}})
+        sender = SqlAlchemySender(ledger, site.url)
+        for name in names:
+            await sender.commit(ledger.task(name, queue=name)(print).with_options(key="k"))
+        await sender.close()
+        await run_until_empty(site.worker)
+        ordered = [(await site.client.queue(name).settings())["ordered"] for name in names]
+        assert ordered == [True, False]
+        assert "no task declares" not in caplog.text
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+def test_sqlite_transaction_reads_and_then_writes__a_waiting_relay_does_not_fail_it(
+    play, monkeypatch
+):
+    attempts, mark_sent = [], table.Table.mark_sent
+
+    def recording(*args):
+        attempts.append(1)
+        return mark_sent(*args)
+
+    async def scenario(site):
+        await site.commit(site.echo, 1)
+        async with site.sender.transaction() as session:
+            session.execute(sa.text("SELECT id FROM orders")).all()
+            async with running(site.worker):
+                await until(lambda: attempts and site.ran)
+                await asyncio.sleep(0.2)  # A relay that waited for the lock would now hold one.
+                with closing(sqlite3.connect(sa.make_url(site.url).database, timeout=1)) as reader:
+                    reader.execute("SELECT id FROM orders").fetchall()
+            await site.sender.send(session, site.echo, 2)
+        assert site.states() == ["pending"] * 2
+
+    monkeypatch.setattr(table.Table, "mark_sent", recording)
     play(scenario)
 
 

@@ -41,6 +41,7 @@ def session_states(url):
         ("asyncpg", UNIQUE_NAMES | NO_CACHES),
         ("asyncpg", NO_CACHES),
         ("psycopg_async", {"prepare_threshold": None}),
+        ("psycopg_async", {}),
     ],
 )
 def test_pooled_connection__works_and_leaves_no_state(new_database, driver, connect_args):
@@ -59,7 +60,8 @@ def test_pooled_connection__works_and_leaves_no_state(new_database, driver, conn
                     task_id = await outbox.send(connection, task, number)
                 await rows.connection.listen(lambda: None)
                 assert not rows.connection.is_listening
-                [row] = await Reader(rows).due([])
+                for _ in range(7):  # psycopg prepares a statement that it executes often.
+                    [row] = await Reader(rows).due([])
                 assert await rows.mark_sent({row: "1"}) == 1
                 await rows.connection.close()  # This would roll back an uncommitted update.
                 assert (await rows.get(task_id)).state == "sent"

@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 
 import dss
+from dss.client.worker.outbox.table import _parked_range
 from helpers.processes.dss_up import environment
 
 pytestmark = pytest.mark.slow
@@ -23,7 +24,8 @@ from dss.sqlalchemy import Outbox, outbox_table
 from dss.testing import run_until_empty
 
 endpoints, queue, step, *ids = sys.argv[1:]
-worker = sync.Worker(sync.connect(endpoints), queue=queue)
+settings = {queue: {"max_deliveries": 17}} if step == "send" else None
+worker = sync.Worker(sync.connect(endpoints), queue=queue, queue_settings=settings)
 engine, metadata = create_engine("sqlite:///shop.db"), MetaData()
 outbox = Outbox(worker, engine, outbox_table(metadata))
 metadata.create_all(engine)
@@ -52,6 +54,8 @@ tasks, day = [plain, typed, broken], date(2030, 1, 2)
 if step == "send":
     with engine.begin() as connection:
         rows = [outbox.send(connection, task, day) for task in tasks]
+        # A new relay has parked the first row. Any release must still relay it.
+        connection.exec_driver_sql("UPDATE dss_outbox SET due_ms = ? WHERE seq = 1", (PARKED_MS,))
     print(json.dumps([task.send(day) for task in tasks] + rows))
 elif step == "work":
     run_until_empty(worker, check=False, timeout=100)
@@ -72,7 +76,8 @@ def program(cluster, tmp_path, released):
     queue = f"upgrade-{uuid4().hex}"
 
     def run(release, *arguments):
-        command = [sys.executable, "-c", APPLICATION, cluster.endpoints(), queue, *arguments]
+        code = APPLICATION.replace("PARKED_MS", str(_parked_range(queue)[0]))
+        command = [sys.executable, "-c", code, cluster.endpoints(), queue, *arguments]
         env = environment() | {"PYTHONPATH": str(released if release == "old" else CURRENT)}
         return json.loads(subprocess.check_output(command, cwd=tmp_path, env=env, timeout=150))
 

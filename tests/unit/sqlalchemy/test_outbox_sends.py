@@ -70,7 +70,7 @@ def test_delay_and_ttl__count_from_the_send():
     "options",
     [
         {"priority": 10}, {"key": "k" * 257}, {"key": 7}, {"dedup_id": ""},
-        {"headers": {"a": 1}}, {"headers": {str(n): "" for n in range(32)}}, {"delay": 10**9},
+        {"headers": {"a": 1}}, {"headers": {str(n): "" for n in range(30)}}, {"delay": 10**9},
         {"at": time.time() + 10**9}, {"at": 1, "delay": 1}, {"delay": 9, "ttl": 5}, {"ttl": 0},
         {"queue": "a//b"}, {"queue": "q" * 257}, {"dely": 1}, {"unique_id": "u" * 129},
     ],
@@ -100,12 +100,56 @@ def test_mistakes__get_an_error_with_the_next_step(outbox, engine, ship, tmp_pat
     assert rows_of(outbox) == []
 
 
-def test_scoped_session_with_binds__uses_the_bind_of_the_table(outbox, engine, ship):
-    session = scoped_session(sessionmaker(binds={outbox._table: engine}))
+class Order:
+    """Stands for a mapped class."""
+
+
+@pytest.mark.parametrize("key", ["table", "class"])
+@pytest.mark.parametrize("has_default", [False, True])
+def test_scoped_session_with_binds__uses_the_outboxs_engine(
+    outbox, engine, ship, tmp_path, key, has_default
+):
+    other = sa.create_engine(f"sqlite:///{tmp_path}/other.db") if has_default else None
+    binds = {outbox._table if key == "table" else Order: engine}
+    session = scoped_session(sessionmaker(other, binds=binds))
+    outbox.send(session, ship, "rolled back")
+    session.rollback()
     outbox.send(session, ship, 1)
     session.commit()
     session.remove()
     assert len(rows_of(outbox)) == 1
+
+
+def test_session_has_another_server_or_no_bind__is_refused_without_its_secrets(outbox, ship):
+    outbox.engine = sa.create_engine("postgresql://app:secret@orders.invalid/shop")
+    for bind in (sa.create_engine("postgresql://app@main.invalid/shop?password=secret"), None):
+        with Session(bind) as session, pytest.raises(Invalid, match="session's binds") as raised:
+            outbox.send(session, ship, 1)
+        assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"schema": ""}, {"schema": 7}, {"schema": "a\0"}, {"schema": "s" * 257},
+     {"other_engines": "sqlite://"}, {"other_engines": None}],
+)  # fmt: skip
+def test_invalid_setting__is_refused(outbox, engine, options):
+    with pytest.raises(Invalid, match=next(iter(options))):
+        Outbox(Worker(), engine, outbox._table, **options)
+
+
+def test_queue_settings__are_stored_in_the_row_and_cost_no_header_of_the_message(outbox, engine):
+    worker = Worker(queue_settings={"tasks": {"visibility": 7}})
+    task = worker.task("ship")(print)
+    own = Outbox(worker, engine, outbox._table)
+    with engine.begin() as connection:
+        own.send(connection, task.with_options(headers={str(n): "" for n in range(29)}))
+        with pytest.raises(Invalid):
+            own.send(connection, task.with_options(headers={str(n): "" for n in range(30)}))
+    [row] = rows_of(outbox)
+    message = decode_message(row.message)
+    assert message.queue_settings() == {"visibility_ms": 7_000}
+    assert len(message.arguments(0)["headers"]) == 32
 
 
 @pytest.mark.parametrize("url", ["sqlite://", "sqlite:///:memory:"])

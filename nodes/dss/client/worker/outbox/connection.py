@@ -86,11 +86,12 @@ class Connection:
             locked_count = 0
             while self._waited_s < deadline_s:
                 is_reused = self._session is not None
+                is_late = deadline_s - self._waited_s < self._timeout_s / 2
                 try:
                     return await self._attempt(work, deadline_s)
                 except Exception as error:
-                    # A retry that the deadline has cut short says nothing new.
-                    if not (locked_count and isinstance(error, TimeoutError)):
+                    # An attempt that the deadline has cut short must not hide the earlier cause.
+                    if not (is_late and isinstance(error, TimeoutError)):
                         self._failure = _describe(error)
                     if _is_locked(error):
                         delay_s = LOCKED_BACKOFF.delay_s(locked_count)
@@ -123,6 +124,7 @@ class Connection:
                 loop = asyncio.get_running_loop()
                 self._idle_timer = loop.call_later(self._idle_s, self._disconnect)
         self._succeeded_s = self._waited_s
+        self._failure = _SILENT
         return result
 
     async def _open(self, deadline_s: float) -> Session:

@@ -2,7 +2,7 @@
 
 A session is *exclusive* if it ends when the outbox closes it. Any other is *shared*: a pooler, or a
 pool behind the engine, will give it to the application. A shared session gets its settings for one
-transaction at a time, and keeps no prepared statement and no subscription.
+transaction at a time, and has no subscription. Behind a pooler, it keeps no prepared statement.
 """
 
 import asyncio
@@ -107,6 +107,8 @@ class Session:
                 self._link.execute(statement, ())
         elif self._library == "psycopg":
             self._link.driver.prepare_threshold = None
+        elif not self._library:  # A pool may have lent a connection to a server that has gone.
+            self._link.execute("SELECT 1", ())
         self._schema = find_schema(self._database, lambda *query: self._execute(*query).rows)
         if self._is_exclusive and dialect == "postgresql" and self._database.schema is None:
             self._check_search_path()
