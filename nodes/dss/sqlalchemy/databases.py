@@ -58,5 +58,17 @@ def _default_schema(engine: Engine) -> str | None:
         case "mysql" if named := engine.url.database:
             # They differ if `connect_args` or a hook selects another database.
             return named if (first or named).lower() == named.lower() else None
+        case "postgresql" if not _has_hooks(engine):
+            return (
+                None  # Only a pooler's session can have had another than the default search_path.
+            )
         case _:
             return first
+
+
+def _has_hooks(engine: Engine) -> bool:
+    """Return True if code of the application runs for a new connection."""
+    events = engine.pool.dispatch
+    hooks = [engine.pool._creator, *events.first_connect, *events.connect]
+    hooks += engine.dialect.dispatch.do_connect
+    return not all(str(getattr(hook, "__module__", "")).startswith("sqlalchemy.") for hook in hooks)

@@ -1,4 +1,4 @@
-"""Real PostgreSQL, MariaDB and MySQL servers for tests, each on a Unix socket in a temporary folder."""
+"""Real PostgreSQL, MariaDB and MySQL servers for tests, each on a temporary Unix socket."""
 
 import os
 import pwd

@@ -108,7 +108,7 @@ class Check:
         return []
 
     async def with_whole_pool(self, steps_of):
-        """Serve requests that hold all connections of the pool at once. Return their last results."""
+        """Serve requests that hold the pool's connections at once. Return their last results."""
         meet = partial(threading.Barrier(POOL_SIZE).wait, 60)
         first = [] if self.setup.backend == "sqlite" else ["SELECT 1"]  # It has one writer.
         requests = [self.app.request([*first, meet, *steps_of(n)]) for n in range(POOL_SIZE)]
@@ -138,7 +138,7 @@ class Check:
         assert await self.app.is_pending(ids[-1], client)
 
     async def rows_arrive_like_direct_sends(self, queue):
-        """The queue has its sender's settings. So it gets full, and its rows wait in their order."""
+        """The queue has its sender's settings, so it gets full. Its rows wait in their order."""
         await until(
             lambda: self.sql(sa.select(self.table.c.id).where(self.table.c.state == "sent"))
         )

@@ -9,8 +9,7 @@ import sqlite3
 import sys
 from contextlib import ExitStack
 from itertools import combinations, product
-from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -287,6 +286,7 @@ class DjangoApp:
         return database
 
     async def start(self):
+        from django import tasks
         from django.db.backends.signals import connection_created
         from django.urls import path
 
@@ -301,11 +301,9 @@ class DjangoApp:
             ROOT_URLCONF="urls", ALLOWED_HOSTS=["*"], DEBUG_PROPAGATE_EXCEPTIONS=True,
         )  # fmt: skip
         connection_created.connect(self._on_connect)
-        Path("jobs.py").write_text(
-            f"from django import tasks\n@tasks.task(queue_name={places.queue!r})\ndef note(value): ..."
-        )
-        sys.path.append(".")
-        self._job = __import__("jobs").note
+        jobs = sys.modules["jobs"] = ModuleType("jobs")
+        exec("def note(value): ...", vars(jobs))
+        self._job = jobs.note = tasks.task(queue_name=places.queue)(jobs.note)
         self._worker = Worker(queue=places.queue, queue_settings={places.queue: SETTINGS})
         self._task = self._worker.task("note")(print)
         self._outbox = self.relay_for(self._worker)

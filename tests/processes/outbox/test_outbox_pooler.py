@@ -6,7 +6,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 import sqlalchemy as sa
-from outbox_lab import create_tables, engine_for, table
+from outbox_lab import create_tables, engine_for, query, table
 
 from dss.client import Worker
 from dss.client.worker.outbox.connection import Connection
@@ -73,3 +73,27 @@ def test_pooled_connection__works_and_leaves_no_state(new_database, driver, conn
         before = session_states(pooled)
         run(main(pooled))
         assert session_states(pooled) == before == [([], "on", [])] * 3
+
+
+def test_pooler_passes_on_a_tenants_session__new_processes_use_the_default_table(new_database):
+    direct = sa.make_url(new_database("postgresql+psycopg"))
+    create_tables(direct)
+    query(direct, "CREATE SCHEMA acme; CREATE TABLE acme.dss_outbox (LIKE dss_outbox)")
+
+    async def main(url):
+        web, relayed = (engine_for(url, poolclass=sa.NullPool) for _ in range(2))
+        sa.event.listen(relayed, "connect", lambda *_: None)
+        worker = Worker()
+        with web.begin() as connection:
+            task_id = Outbox(worker, web, table).send(connection, worker.task("echo")(print))
+        rows = Table(Connection(Outbox(worker, relayed, table)._database()))
+        try:
+            assert [row.id for row in await Reader(rows).due([])] == [task_id]
+        finally:
+            await rows.connection.close()
+
+    with pgbouncer(direct.query["host"], pool_size=1) as folder:
+        pooled = direct.update_query_dict({"host": folder})
+        query(pooled, "SET search_path = acme")
+        run(main(pooled))
+    assert len(query(direct, "SELECT id FROM public.dss_outbox")) == 1

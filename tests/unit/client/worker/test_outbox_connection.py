@@ -10,7 +10,7 @@ from dss.client.clock import clock_s
 from dss.client.worker.outbox import connection as module
 from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.database import Database, DatabaseError, Response
-from helpers.waiting import run
+from helpers.waiting import run, until
 
 STEP_S = 0.1
 """Stands for `OVERDUE_S`."""
@@ -98,8 +98,7 @@ def test_failover__the_next_attempt_after_it_succeeds():
         await connection.execute("SELECT 1")
         server.fail_over()
         statement = asyncio.create_task(connection.execute("SELECT 1"))
-        while len(server.links) < 6:
-            await asyncio.sleep(STEP_S / 10)
+        await until(lambda: len(server.links) == 6)
         server.is_down = False
         await statement
         assert len(server.links) == 7

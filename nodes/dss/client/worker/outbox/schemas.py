@@ -32,11 +32,12 @@ def check_schema(schema: object) -> None:
         raise Invalid(f'an outbox\'s schema is a name, such as "public", not {schema!r:.60}')
 
 
-def find_schema(database: Database, select: Execute) -> str:
+def find_schema(database: Database, select: Execute, *, is_behind_pooler: bool = False) -> str:
     """Return the schema of the table, or raise Invalid if it cannot be known.
 
     Args:
         select: executes a query on any connection to the database.
+        is_behind_pooler: True if a new connection may have got another client's search_path.
     """
     if database.schema is not None:
         return database.schema
@@ -50,10 +51,11 @@ def find_schema(database: Database, select: Execute) -> str:
         raise Invalid(f"the database has no table {database.table}: run its migrations")
     schemas = {row[0] for row in found}
     _, user, path = found[0]
-    in_path = next((name for name in _search_path(path, user) if name in schemas), None)
+    names = _search_path(path, user)
+    in_path = next((name for name in names if name in schemas), None)
     if default not in schemas:
         default = None
-    if in_path is not None and default not in (None, in_path):
+    if in_path is not None and default not in (None, *names) and not is_behind_pooler:
         raise _unknown(database, f"both {in_path!r} and {default!r} have one")
     if (schema := in_path or default) is None:
         raise _unknown(

@@ -109,7 +109,11 @@ class Session:
             self._link.driver.prepare_threshold = None
         elif not self._library:  # A pool may have lent a connection to a server that has gone.
             self._link.execute("SELECT 1", ())
-        self._schema = find_schema(self._database, lambda *query: self._execute(*query).rows)
+        self._schema = find_schema(
+            self._database,
+            lambda *query: self._execute(*query).rows,
+            is_behind_pooler=bool(self._library) and not self._is_exclusive,
+        )
         if self._is_exclusive and dialect == "postgresql" and self._database.schema is None:
             self._check_search_path()
 
