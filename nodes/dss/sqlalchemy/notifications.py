@@ -2,9 +2,11 @@
 
 from contextlib import closing
 from functools import partial
+from typing import Any
 from weakref import ref
 
 from sqlalchemy import Connection
+from sqlalchemy.util import await_
 
 from dss.client.worker.outbox.notifications import NOTIFY, NotificationLimit
 
@@ -25,11 +27,26 @@ def _commit_and_notify(reference: ref[Connection], limit: NotificationLimit) -> 
     if not limit.allows():
         return
     try:
-        with closing(connection.connection.cursor()) as cursor:
-            cursor.execute(NOTIFY)
-        connection.connection.commit()
+        _notify(connection)
     except BaseException as error:
         connection.invalidate()  # Its state is unknown.
         # The application's transaction has committed, so it must not see a failure.
         if not isinstance(error, Exception):
             raise
+
+
+def _notify(connection: Connection) -> None:
+    """Notify outside a transaction, with one round trip if the driver allows that."""
+    dbapi: Any = connection.connection.dbapi_connection
+    if connection.dialect.driver == "asyncpg":
+        await_(dbapi.driver_connection.execute(NOTIFY))
+        return
+    # For psycopg, unlike psycopg2, changing this option sends nothing to the server.
+    must_switch = connection.dialect.driver == "psycopg" and not dbapi.autocommit
+    if must_switch:
+        dbapi.autocommit = True
+    with closing(dbapi.cursor()) as cursor:
+        cursor.execute(NOTIFY)
+    dbapi.commit()
+    if must_switch:
+        dbapi.autocommit = False

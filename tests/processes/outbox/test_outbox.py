@@ -678,6 +678,19 @@ def test_old_rows__are_deleted_and_the_history_still_has_their_ids(play, monkeyp
 
 
 @pytest.mark.parametrize("driver", DRIVERS[:4])
+def test_notification__leaves_the_connection_transactional(play):
+    async def scenario(site):
+        await site.commit(site.echo, "committed")
+        with suppress(Abort):
+            async with site.sender.transaction() as session:
+                await site.sender.send(session, site.echo, "rolled back")
+                raise Abort
+        assert site.states() == ["pending"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", DRIVERS[:4])
 def test_notification__wakes_the_relay_also_after_a_lost_connection(play, monkeypatch, statements):
     monkeypatch.setattr(relay.Relay, "_interval_s", lambda *_: 3_600)
 

@@ -12,6 +12,7 @@ from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.reader import Reader
 from dss.client.worker.outbox.rows import EXPIRED
 from dss.client.worker.outbox.table import BATCH_ROWS, COUNT_ROWS_MAX, Table
+from dss.sqlalchemy import Outbox
 from helpers.waiting import run
 
 pytestmark = pytest.mark.slow
@@ -155,3 +156,27 @@ def test_rows_of_a_full_queue__add_nothing_to_the_cost_of_the_others(
         assert 0 < costs[1] < 1.5 * costs[0]
 
     run(main(), 180)
+
+
+@pytest.mark.parametrize("is_oracle", [False, True])
+def test_mysql_has_an_open_send_between_the_rows__parking_does_not_wait_for_it(
+    new_database, is_oracle
+):
+    url = new_database("mysql+pymysql", is_oracle)
+    create_tables(url)
+    engine, worker = engine_for(url, poolclass=sa.NullPool), Worker()
+    outbox, task = Outbox(worker, engine, outbox_rows), worker.task("ship")(print)
+
+    async def main():
+        table = Table(Connection(outbox._database()))
+        with engine.connect() as committed, engine.connect() as uncommitted:
+            for connection in (committed, uncommitted, committed):
+                outbox.send_many(connection, [task.prepare()] * 300)
+            committed.commit()
+            try:
+                assert await table.park(["tasks"]) == ["tasks"]
+                assert await table.first_unparked() == []
+            finally:
+                await table.connection.close()
+
+    run(main())
