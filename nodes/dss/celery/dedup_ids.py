@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Invalid
 from dss.client.queues.task_options import scoped_dedup_id
+from dss.client_common.thread_contexts import uninherited
 
 DEDUP_HEADER: Final = "dss_dedup_id"
 """The task header with the sender's `dedup_id`. Unlike the property, it affects no later send."""
@@ -39,7 +40,9 @@ class _GroupSend(NamedTuple):
     """For each call of `chord.run`, whether the first task of its header was a duplicate."""
 
 
-_latest_group: Final[ContextVar[_GroupSend | None]] = ContextVar("dss_celery_group", default=None)
+_latest_group: Final[ContextVar[_GroupSend | None]] = uninherited(
+    ContextVar("dss_celery_group", default=None)
+)
 
 
 def scope(dedup_id: Any, task: Mapping[str, Any]) -> Any:

@@ -19,7 +19,7 @@ def run_task(request: Any, limit_s: float | None, task: Callable[[], Any]) -> An
         if is_overdue or isinstance(error, gevent.GreenletExit):
             _stop(subprocesses)
 
-    subprocesses = Subprocesses(before_kill)
+    subprocesses = Subprocesses(before_kill=before_kill)
     is_stopped = True
     try:
         outcome = subprocesses.call(task)

@@ -19,6 +19,7 @@ from dss.base.backoff import Backoff
 from dss.celery.settings import OUTAGE
 from dss.celery.time_limits import WaitClock
 from dss.client.queues.task_logs import TaskLabel, log_task
+from dss.client_common.thread_contexts import uninherited
 
 BACKOFF: Final = Backoff(0.1, 2.0, jitter=True)
 GRACE_S: Final = 10.0
@@ -47,8 +48,10 @@ class Waiter:
     task: TaskLabel | None = None
 
 
-waiter: Final[ContextVar[Waiter | None]] = ContextVar("dss_celery_waiter", default=None)
-in_main_loop: Final = ContextVar("dss_celery_in_main_loop", default=False)
+waiter: Final[ContextVar[Waiter | None]] = uninherited(
+    ContextVar("dss_celery_waiter", default=None)
+)
+in_main_loop: Final = uninherited(ContextVar("dss_celery_in_main_loop", default=False))
 
 
 class bound[T]:

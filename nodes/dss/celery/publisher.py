@@ -20,6 +20,7 @@ from dss.celery.settings import OUTAGE
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.task_options import Layouts, send_deduplicated, warn_not_unique
 from dss.client.sync.task_tracker import TaskTracker
+from dss.client_common.thread_contexts import uninherited
 
 EVENTS_MAX: Final = BATCH_ITEMS_MAX
 """The most events that wait to be sent. Beyond that, the oldest are dropped."""
@@ -29,8 +30,8 @@ REPLY_S: Final = 300.0
 """The TTL of a reply to a control command. A large one stays in the cache if nobody reads it."""
 
 
-dedup_scope: Final[ContextVar[Iterator[str] | None]] = ContextVar(
-    "dss_celery_dedup_scope", default=None
+dedup_scope: Final[ContextVar[Iterator[str] | None]] = uninherited(
+    ContextVar("dss_celery_dedup_scope", default=None)
 )
 """If set, each send takes a value. Sends of one task with the same value are deduplicated."""
 

@@ -18,6 +18,7 @@ from celery._state import _get_active_apps
 from dss.base.limits import PROGRESS_BYTES_MAX
 from dss.client.queues.task_logs import TaskLabel
 from dss.client.worker.progress import progress_sink
+from dss.client_common.thread_contexts import uninherited
 
 _MARK: Final = struct.Struct("Q")
 """A slot begins with the marks of the last task that was cancelled, and of the last to return."""
@@ -82,8 +83,12 @@ class Attempt(NamedTuple):
     link: Link
 
 
-current: Final[ContextVar[Attempt | None]] = ContextVar("dss_celery_attempt", default=None)
-_uncalled: Final[ContextVar[Attempt | None]] = ContextVar("dss_celery_uncalled", default=None)
+current: Final[ContextVar[Attempt | None]] = uninherited(
+    ContextVar("dss_celery_attempt", default=None)
+)
+_uncalled: Final[ContextVar[Attempt | None]] = uninherited(
+    ContextVar("dss_celery_uncalled", default=None)
+)
 """The current attempt until Celery calls its function, which may then call tasks directly."""
 
 

@@ -24,6 +24,7 @@ from celery.worker import state
 
 from dss.client.queues.error_groups import leaves_of
 from dss.client_common.processes.linux import can_mark, new_mark
+from dss.client_common.processes.tasks import Subprocesses
 from dss.client_common.processes.trees import GRACE_S, POLL_S, ProcessTree, send_signal
 
 _KILL: Final = getattr(signal, "SIGKILL", signal.SIGTERM)
@@ -43,7 +44,8 @@ def install(pool: Any) -> None:
     def terminate_job(pid: int, number: int | None = None) -> None:
         # Another signal, such as that of the soft time limit, need not end the task.
         request = _request_in(pid) if number in (None, signal.SIGTERM, _KILL) else None
-        if request is not None and _tree_of(request).find():
+        # A cold shutdown asks for each task in turn, so they share a recent listing.
+        if request is not None and _tree_of(request).find(age_s=POLL_S):
             _stop(request, then=partial(terminate, pid, number))
         else:
             terminate(pid, number)
@@ -117,7 +119,7 @@ def stop_after_soft_limit(mark: int, outcome: Any) -> None:
     cause = error.exc if isinstance(error, Retry) else getattr(error, "__context__", None)
     raised = [one for one in (error, cause) if isinstance(one, BaseException)]
     if any(isinstance(leaf, SoftTimeLimitExceeded) for one in raised for leaf in leaves_of(one)):
-        ProcessTree.marked(mark).stop()
+        Subprocesses(mark=mark).stop()  # The child goes on, so its pools are spared.
 
 
 def after_stop(request: Any, then: Callable[[], object]) -> None:

@@ -39,6 +39,7 @@ from dss.celery.time_limits import WaitClock
 from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client_common.processes.janitor import Janitor, RunningTasks
 from dss.client_common.processes.linux import can_mark, marking
+from dss.client_common.processes.starts import wrap_standard_library
 
 CHILDREN_MAX: Final = 4_096
 """The most prefork children whose time limits are extended. It sizes the shared memory."""
@@ -113,6 +114,7 @@ class _Shared:
         self._cells = memoryview(memory)[_SLOTS_BYTES:].cast("d")
         self._slots = memoryview(memory)[:_SLOTS_BYTES]
         self.tasks = RunningTasks(self._cells[_CLOCKS_END:])
+        wrap_standard_library()  # for `stop_after_soft_limit`
 
     @staticmethod
     def create() -> _Shared:

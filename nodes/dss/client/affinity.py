@@ -23,6 +23,7 @@ from weakref import ref
 from dss.base.errors import Invalid
 from dss.client.errors import Closed
 from dss.client.forks import in_child
+from dss.client_common.thread_contexts import uninherited
 
 _SDK: Final = ("dss.base", "dss.client", "dss.celery", "dss.dramatiq", "dss.otel")
 MANY_CLIENTS: Final = 100
@@ -32,7 +33,7 @@ _log = logging.getLogger("dss.client")
 _affinities: Final[set[ref[Affinity]]] = set()
 _has_warned = False
 
-_calling_thread: Final = ContextVar("dss-calling-thread", default=0)
+_calling_thread: Final = uninherited(ContextVar("dss-calling-thread", default=0))
 """In the context of a direct call, the id of the thread that started the call."""
 
 

@@ -14,6 +14,7 @@ from threading import Semaphore
 from typing import Any, Final
 
 from dss.client.affinity import in_direct_call
+from dss.client_common.thread_contexts import uninherited
 
 
 class WaitingThread:
@@ -61,7 +62,9 @@ class WaitingThread:
         self._signal()
 
 
-waiting_thread: Final[ContextVar[WaitingThread | None]] = ContextVar("dss-waiting", default=None)
+waiting_thread: Final[ContextVar[WaitingThread | None]] = uninherited(
+    ContextVar("dss-waiting", default=None)
+)
 
 
 async def run_user_code[T](function: Callable[..., T], *args: Any, is_slow: bool = False) -> T:

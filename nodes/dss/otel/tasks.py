@@ -20,6 +20,7 @@ from dss.client.worker.runner import QueueRunner
 from dss.client.worker.settler import Settler
 from dss.client.worker.shared_leases import LeaseKeeper
 from dss.client.worker.verdicts import Failed, Requeued, Retried, Snoozed, Verdict
+from dss.client_common.thread_contexts import uninherited
 from dss.otel import spans
 from dss.otel.messaging import (
     MESSAGE_ID,
@@ -45,7 +46,9 @@ _OUTCOMES: Final[dict[type, str]] = {
 }
 """The outcome of each verdict that does not complete its message."""
 
-_attempt_span: Final[ContextVar[Span]] = ContextVar("dss-task-span", default=INVALID_SPAN)
+_attempt_span: Final[ContextVar[Span]] = uninherited(
+    ContextVar("dss-task-span", default=INVALID_SPAN)
+)
 """The span of the message that the current asyncio task processes."""
 
 

@@ -1,11 +1,15 @@
 """Tasks that run a command, for a `Worker` and for Celery. The environment has the settings."""
 
 import asyncio
+import multiprocessing
 import os
 import shlex
 import subprocess
 import time
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
+from functools import cache
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 
 QUEUE, KIND = os.environ["QUEUE"], os.environ["KIND"]
@@ -22,6 +26,26 @@ def start_daemon():
     Path("daemon/pid").write_text(str(daemon.pid))
 
 
+def hold_memory():
+    memory = SharedMemory(create=True, size=1)
+    Path("memory.tmp").write_text(memory.name)
+    Path("memory.tmp").rename("memory")
+    time.sleep(600)
+
+
+@cache
+def shared_executor():
+    multiprocessing.current_process()._config["daemon"] = False  # as Celery's users do
+    return ProcessPoolExecutor(1, multiprocessing.context.ForkContext())
+
+
+def use_executor(sleep_s):
+    pid = shared_executor().submit(os.getpid).result()
+    with open("workers", "a") as workers:
+        workers.write(f"{pid}\n")
+    time.sleep(sleep_s)
+
+
 if KIND.startswith("celery"):
     from celery import Celery
 
@@ -31,6 +55,8 @@ if KIND.startswith("celery"):
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
     app.task(name="convert")(convert)
     app.task(name="daemon")(start_daemon)
+    app.task(name="memory")(hold_memory)
+    app.task(name="executor")(use_executor)
 
     @app.task(name="export", autoretry_for=(Exception,), default_retry_delay=0)
     def export():
@@ -63,6 +89,7 @@ else:
         client, queue=QUEUE, grace=0.1, lease=9, processes=1 if KIND == "child" else None
     )
     worker.task("daemon")(start_daemon)
+    worker.task("memory")(hold_memory)
     worker.task("system", retries=0)(lambda command: os.system(shlex.join(command)))
 
     @worker.task("convert", retries=0, timeout=TIMEOUT_S)

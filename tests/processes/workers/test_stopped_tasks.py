@@ -232,3 +232,25 @@ def test_cleanup_of_an_interrupted_task_fails__it_is_not_retried(site):
     wait_until("the task is revoked", lambda: site.result.state == "REVOKED", 30)
     site.wait_for_settlement(["leased", "ready", "delayed"])
     assert (site.folder / "starts").read_text() == "x"
+
+
+@pytest.mark.parametrize("kind", ["child", "celery-prefork"])
+def test_child_is_killed_for_a_task__its_resource_tracker_deletes_the_shared_memory(site):
+    site.start()
+    site.send("memory")
+    wait_until("the task runs", (site.folder / "memory").exists, TIMEOUT_S)
+    memory = Path("/dev/shm", (site.folder / "memory").read_text())
+    site.stack.callback(memory.unlink, missing_ok=True)
+    assert memory.exists()
+    site.interrupt()
+    wait_until("the memory is deleted", lambda: not memory.exists(), 30)
+
+
+@pytest.mark.parametrize("kind", ["celery-prefork"])
+def test_soft_limit_fails_a_task__the_next_one_can_use_the_pool_that_it_has_started(site):
+    site.start()
+    for sleep_s in (600, 0):
+        site.send("executor", sleep_s, soft_time_limit=LIMIT_S)
+        site.wait_for_settlement()
+    first, second = (site.folder / "workers").read_text().split()
+    assert first == second

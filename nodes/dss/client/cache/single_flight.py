@@ -45,6 +45,7 @@ from dss.client.errors import RETRYABLE
 from dss.client.typed_values.codec import is_slow_to_encode
 from dss.client.typed_values.comparison import Altered, Unusable
 from dss.client.user_code import run_user_code
+from dss.client_common.thread_contexts import uninherited
 
 LOAD_S_MIN: Final = 0.1
 LOAD_S_MAX: Final = 600.0
@@ -62,7 +63,7 @@ _VARIANT: Final = "; dss-variant="
 identifies the function arguments that affect the value but are not in its key.
 """
 _log = logging.getLogger("dss.client")
-_running: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("dss_loads", default=())
+_running: Final[ContextVar[tuple[set[str], ...]]] = uninherited(ContextVar("dss_loads", default=()))
 """The cache keys whose load functions are running in the current context. A nested `get_or_load`
 for one of these keys must not wait for the outer load.
 

@@ -22,6 +22,7 @@ from dss.client.locks.fast_path import FastAcquire, FastRelease
 from dss.client.locks.held import LockLost
 from dss.client.sync.concurrency import in_background
 from dss.client.sync.loop_thread import LoopThread, Wrapper
+from dss.client_common.thread_contexts import uninherited
 
 _log = logging.getLogger("dss.client")
 
@@ -168,7 +169,7 @@ class _Caller:
         self.thread = threading.current_thread()
 
 
-_current_caller: ContextVar[_Caller] = ContextVar("dss-caller")
+_current_caller: ContextVar[_Caller] = uninherited(ContextVar("dss-caller"))
 
 
 def _acquire(

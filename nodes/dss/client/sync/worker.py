@@ -231,7 +231,7 @@ class Worker(WorkerBase[BlockingClient]):
         stoppable = stopped_by_signals(self.stop) if signals else nullcontext()
 
         def work_as_child(parent: Parent) -> None:
-            with closing(blocking), self._hooks.process():  # a forked child runs no `atexit`
+            with closing(blocking), self._hooks.process():  # the parent's `atexit` does not run
                 blocking.run(partial(self._work_for, parent))
 
         with self._exclusive_run():

@@ -8,8 +8,9 @@ from typing import Any
 
 from dss.client.clock import clock_s
 from dss.client.transport.health import HEDGE_S, SUSPECT_S
+from dss.client_common.thread_contexts import uninherited
 
-_handshakes: ContextVar[list[str]] = ContextVar("dss_handshakes")
+_handshakes: ContextVar[list[str]] = uninherited(ContextVar("dss_handshakes"))
 """In an attempt of `race`: its URL, until the TCP and TLS handshakes are complete."""
 
 

@@ -15,12 +15,13 @@ from dss.base.errors import DssError, Indeterminate, NotFound
 from dss.client.clock import clock_s
 from dss.client.transport.base import Response
 from dss.client.transport.operations import Operation
+from dss.client_common.thread_contexts import uninherited
 
 RETRY_S: Final = 5.0
 """How long a request is retried by default. It is long enough for several leader elections."""
 BACKOFF: Final = Backoff(0.01, 0.5)
 
-retries_full_queue: Final = ContextVar("dss_retries_full_queue", default=True)
+retries_full_queue: Final = uninherited(ContextVar("dss_retries_full_queue", default=True))
 """False while the caller wants a `queue_full` error at once, for example to shed load."""
 
 ShouldRetry = Callable[[DssError, float, float], bool]

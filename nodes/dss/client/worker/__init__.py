@@ -33,6 +33,7 @@ Running tasks:
 * `settler.py`: reports that value to the queue.
 * `task_leases.py`: the leases of tasks, and the interface to a parent process that can kill them.
 * `attempts.py`: one attempt, and the threads and subprocesses that can outlive it.
+* `branches.py`: tells an attempt's own asyncio tasks and threads from those that tasks share.
 * `capacity.py`: counts the free task slots, and decides when to recycle the process.
 * `forced_stops.py`: the reasons for which a stopping worker cuts off its tasks.
 * `threads.py`: the thread pool for blocking tasks.
@@ -53,6 +54,7 @@ Processes:
 
 * `processes.py`: the supervising parent and its forked children.
 * `reaper.py`: the process between the parent and each child, which leaves no work running.
+* `inherited_state.py`: repairs what a fork changes for a task, such as module-level pools.
 * `shared_leases.py`: lets the parent extend and settle its children's leases.
 * `child_schedules.py`: hands a schedule that a child adds to the parent.
 * `stop_signals.py`: routes SIGTERM and SIGINT to the workers of this process.

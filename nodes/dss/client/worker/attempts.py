@@ -22,17 +22,20 @@ from dss.base.task_ids import ID_HEADER
 from dss.client.clock import clock_s
 from dss.client.queues.messages import Message
 from dss.client.queues.task_logs import task_id_of
+from dss.client.worker.branches import Branches, ThreadCall, is_own
 from dss.client.worker.threads import Threads
-from dss.client_common.processes.table import Process, read_proc_file
-from dss.client_common.processes.tasks import Subprocesses
+from dss.client_common.processes.tasks import MAIN, Origin, Subprocesses
 from dss.client_common.processes.trees import GRACE_S
+from dss.client_common.thread_contexts import uninherited
 
 SHUTDOWN_GRACE_S: Final = 3.0
 """The time between SIGTERM and SIGKILL for a task's subprocesses when the worker shuts down. It is
 less than KILL_S in reaper.py, so that the worker can still requeue the task.
 """
 
-current_attempt: Final[ContextVar[Attempt | None]] = ContextVar("dss-task", default=None)
+current_attempt: Final[ContextVar[Attempt | None]] = uninherited(
+    ContextVar("dss-task", default=None)
+)
 
 _abandoned: Final[WeakSet[Attempt]] = WeakSet()
 """The task attempts that the worker's shutdown cancelled. The set is weak, so an attempt stays in
@@ -76,30 +79,45 @@ class Attempt:
         self.timeout: asyncio.Timeout | None = None
         """The timeout of an `async def` task, once its function has started."""
         self._mutex = threading.Lock()
-        self._threads: dict[int, tuple[int, bool]] = {}
-        """Maps the `threading.get_ident()` of each thread that is working for this task attempt to
-        (its native thread id, whether it is a daemon thread).
-        """
         self._abandoned = False
-        self.subprocesses = Subprocesses()
+        self.branches = Branches(self.loop, _is_stopping)
+        self.subprocesses = Subprocesses(self.branches)
         self._stop: asyncio.Task[None] | None = None
 
-    def tracked(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap `function` so that this task attempt records which thread is running it."""
+    def tracked(
+        self, function: Callable[..., Any], origin: Origin | None = MAIN, *, in_pool: bool = False
+    ) -> Callable[..., Any]:
+        """Wrap `function` so that this task attempt records which thread is running it.
+
+        Args:
+            in_pool: True if the thread may have run other tasks' calls since this attempt began.
+        """
+        if self._abandoned:
+            origin = None
 
         def call(*args: Any) -> Any:
-            ident, daemon = threading.get_ident(), threading.current_thread().daemon
+            ident, is_daemon = threading.get_ident(), threading.current_thread().daemon
+            began_s = clock_s() if in_pool else self.began_s
+            calls = self.branches.calls
             with self._mutex:
-                if self._abandoned:
+                if self._abandoned and is_own(origin):
                     raise CancelledError
-                self._threads[ident] = threading.get_native_id(), daemon
+                calls[ident] = ThreadCall(threading.get_native_id(), is_daemon, began_s, origin)
             try:
                 return self.subprocesses.call(function, *args)
             finally:
-                with self._mutex:
-                    del self._threads[ident]
+                del calls[ident]
 
-        return function if self._abandoned else call
+        return call
+
+    def is_foreign(self, task: asyncio.Task[Any]) -> bool:
+        """Return True for an asyncio task that has not inherited this attempt's context."""
+        return task.get_context().get(current_attempt) is not self
+
+    def cut_off(self) -> None:
+        """Record that a shutdown stops the attempt, even with what it shares with other tasks."""
+        self.subprocesses.is_shutdown = True
+        self.branches.claim_all()
 
     def abandon(self) -> None:
         """Mark the attempt as cancelled, so that its queued thread pool calls never start."""
@@ -114,18 +132,17 @@ class Attempt:
     @property
     def has_threads(self) -> bool:
         """True if a thread is still running a function that this task attempt called."""
-        return bool(self._threads)
+        return bool(self.branches.own_calls())
 
     @property
     def blocks_exit(self) -> bool:
         """True if a non-daemon thread still runs the task's code, so the process cannot exit."""
-        with self._mutex:
-            return not all(daemon for _, daemon in self._threads.values())
+        return not all(call.is_daemon for call in self.branches.own_calls())
 
     @property
     def may_have_subprocesses(self) -> bool:
         """True unless a stop of the task's subprocesses is certain to find none."""
-        return self.subprocesses.may_exist or any(map(_children_of, self._native_threads()))
+        return self.subprocesses.may_exist or bool(self.subprocesses.thread_children())
 
     async def stop_subprocesses(self, grace_s: float = GRACE_S) -> None:
         """Stop the task's subprocesses, and wait for their end even if the caller is cancelled."""
@@ -133,16 +150,12 @@ class Attempt:
             if not self.may_have_subprocesses:
                 return
             threads = Threads()
-            stop = partial(self.stop_subprocesses_now, grace_s)
+            stop = partial(self.subprocesses.stop, grace_s)
             self._stop = asyncio.create_task(threads.run(stop))
             self._stop.add_done_callback(lambda _: threads.close())
         while not self._stop.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([self._stop])
-
-    def stop_subprocesses_now(self, grace_s: float) -> None:
-        """Do as `stop_subprocesses`, but block."""
-        self.subprocesses.stop(grace_s, self._has_started)
 
     def raise_if_interrupted(self) -> None:
         """Call this when the function has returned, to keep an incomplete run from succeeding.
@@ -156,17 +169,12 @@ class Attempt:
     def is_stopping_subprocesses(self) -> bool:
         return self._stop is not None and not self._stop.done()
 
-    def _native_threads(self) -> set[int]:
-        with self._mutex:
-            threads = {native_id for native_id, _ in self._threads.values()}
-        return threads - {os.getpid()}  # under gevent, all tasks share the main thread
 
-    def _has_started(self, process: Process) -> bool:
-        """Return True for a child of the task's threads, such as that of `os.system`."""
-        if not any(process.pid in _children_of(thread) for thread in self._native_threads()):
-            return False
-        # An older process belongs to an earlier task that ran in the same thread.
-        return (int(process.started) + 1) / os.sysconf("SC_CLK_TCK") >= self.began_s
+def _is_stopping() -> bool:
+    attempt = current_attempt.get()
+    return attempt is not None and (
+        attempt.is_cancelled or attempt.has_timed_out or attempt.subprocesses.is_shutdown
+    )
 
 
 def with_task_id(message: Message) -> Message:
@@ -187,7 +195,7 @@ def track_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
         attempt = current_attempt.get()
         in_thread = executor is None or type(executor) is ThreadPoolExecutor
         if attempt is not None and in_thread:
-            func = attempt.tracked(func)
+            func = attempt.tracked(func, attempt.branches.origin(), in_pool=True)
         return run_in_executor(executor, func, *args)
 
     with suppress(TypeError):  # a loop class without instance attributes
@@ -202,11 +210,12 @@ def abandoned_threads_block_exit() -> bool:
 @atexit.register
 def stop_abandoned_subprocesses() -> None:
     """Stop what the threads of cancelled tasks have started since. Call it just before exiting."""
-    for attempt in list(_abandoned):
-        if attempt.pid == os.getpid() and attempt.has_threads and attempt.may_have_subprocesses:
-            attempt.stop_subprocesses_now(SHUTDOWN_GRACE_S)
-
-
-def _children_of(thread: int) -> set[int]:
-    """Return the pids that a thread of this process has started. Only Linux reports them."""
-    return set(map(int, read_proc_file(f"self/task/{thread}/children").split()))
+    stops = [
+        threading.Thread(target=attempt.subprocesses.stop, args=(SHUTDOWN_GRACE_S,))
+        for attempt in list(_abandoned)
+        if attempt.pid == os.getpid() and attempt.has_threads and attempt.may_have_subprocesses
+    ]
+    for stop in stops:  # One after another, their grace periods would add up.
+        stop.start()
+    for stop in stops:
+        stop.join()

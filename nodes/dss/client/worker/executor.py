@@ -76,12 +76,15 @@ class Executor:
         try:
             self._leases.publish_start(call.message)
             subprocesses = attempt.subprocesses
+            subprocesses.track()
             with (
                 self._time_limit(task, attempt),
-                subprocesses.tracking(),
-                subprocesses.marking() if self.has_own_process else nullcontext(),
+                subprocesses.marking_all() if self.has_own_process else nullcontext(),
             ):
-                value = await self._hooks.run_task(task, call, attempt, self._threads)
+                try:
+                    value = await self._hooks.run_task(task, call, attempt, self._threads)
+                finally:
+                    attempt.branches.end(attempt.is_foreign)
             if attempt.is_cancelled:
                 attempt.raise_if_interrupted()
         except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception

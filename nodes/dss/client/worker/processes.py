@@ -43,6 +43,7 @@ from dss.client.worker.forced_stops import (
     grace_over_reason,
 )
 from dss.client.worker.health import ChildrenState, ChildState
+from dss.client.worker.inherited_state import InheritedState
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.reaper import KILL_S, Reaper
 from dss.client.worker.shared_leases import ChildTables, Receipt, TimeLimit
@@ -62,11 +63,12 @@ _log = logging.getLogger("dss.worker")
 class Parent:
     """A worker child process's link to the supervising parent process."""
 
-    def __init__(self, pipe: Connection, tables: ChildTables) -> None:
+    def __init__(self, pipe: Connection, tables: ChildTables, reaper: Reaper) -> None:
         self.tables = tables
         self.started = False
         """True once the child has connected and run its start hooks."""
         self._pipe = pipe
+        self._reaper = reaper
         self._stopped = False
         self._stop_now: Callable[[], object] = lambda: None
 
@@ -111,7 +113,7 @@ class Parent:
             self.fail(error)
         finally:
             listening.cancel()
-            _arm_kill_timer()
+            self._reaper.expect_exit()
 
     @supervised
     async def _listen(self, stopping: asyncio.Event, force_stop: ForcedStop) -> None:
@@ -129,25 +131,19 @@ class Parent:
         force_stop.set()
 
 
-def _arm_kill_timer() -> None:
-    """Arm a timer that kills this child process after KILL_S seconds.
-
-    Without it, Python could wait forever at exit for threads that tasks have started.
-    """
-    signal.setitimer(signal.ITIMER_REAL, KILL_S)
-
-
 class _Child:
     """The parent's handle on one child process. Creating it forks the child."""
 
-    def __init__(self, work: Callable[[Parent], None], tables: ChildTables) -> None:
+    def __init__(
+        self, work: Callable[[Parent], None], tables: ChildTables, state: InheritedState
+    ) -> None:
         def main() -> None:
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # for `_arm_kill_timer`
             signal.set_wakeup_fd(-1)  # the inherited descriptor belongs to the parent's event loop
             self._reaper.fork_child()
-            parent = Parent(child_end, tables)
+            parent = Parent(child_end, tables, self._reaper)
             with stopped_by_signals(parent.stop_child), on_essential_failure(parent.recycle):
                 try:
+                    state.restore()
                     work(parent)
                 except Exception as error:
                     if not parent.started:  # its replacement would fail in the same way
@@ -300,10 +296,11 @@ class Processes:
             DssError: a child's worker failed with this error. The child is not restarted, because
                 it would fail the same way.
         """
+        state = InheritedState()
         try:
             while not self._stops and self._error is None:
                 while len(self._children) < self._count:
-                    self._children.append(_Child(self._work, self._new_tables()))
+                    self._children.append(_Child(self._work, self._new_tables(), state))
                 time.sleep(POLL_INTERVAL_S)
                 self._drop_ended()
             self._stop_gracefully()

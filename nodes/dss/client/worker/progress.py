@@ -10,9 +10,11 @@ from dss.base.errors import TooLarge
 from dss.base.limits import PROGRESS_BYTES_MAX
 from dss.client.json_text import json_text
 from dss.client.worker.attempts import current_attempt
+from dss.client.worker.branches import is_own
+from dss.client_common.thread_contexts import uninherited
 
-progress_sink: Final[ContextVar[Callable[[str], None] | None]] = ContextVar(
-    "dss-progress", default=None
+progress_sink: Final[ContextVar[Callable[[str], None] | None]] = uninherited(
+    ContextVar("dss-progress", default=None)
 )
 """Takes the JSON text from a task of Celery or Dramatiq, which has no `Attempt`."""
 
@@ -45,7 +47,8 @@ def report_progress(value: Any) -> None:
         )
     if (attempt := current_attempt.get()) is not None:
         # An `async def` task gets its cancellation at an `await`, and may report as it cleans up.
-        if attempt.is_cancelled and threading.get_ident() != attempt.loop_thread:
+        is_thread_cancelled = attempt.is_cancelled and threading.get_ident() != attempt.loop_thread
+        if is_thread_cancelled and is_own(attempt.branches.origin()):
             raise asyncio.CancelledError
         attempt.progress_json = text.decode()
         attempt.on_progress()

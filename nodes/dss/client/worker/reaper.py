@@ -3,7 +3,8 @@
 A process that gets SIGKILL cannot clean up, and a child whose task holds the GIL cannot notice that
 its parent has died. The reaper runs no tasks, so it can act in both cases:
 
-* When the parent dies, the reaper gives the child KILL_S seconds to exit, and then kills it.
+* When the parent dies or the child's run ends, the reaper gives the child KILL_S seconds to exit,
+  and then kills it.
 * When the child dies, the reaper stops the child's subprocesses. It is a subreaper
   (dss/client_common/processes/linux.py), so it finds them on Linux. On other systems, they keep
   running.
@@ -31,7 +32,7 @@ before it is killed. With the default grace period, this is within the 30 s that
 POLL_INTERVAL_S: Final = 0.1
 """How often the reaper checks that the parent is alive."""
 
-_PID, _EXIT_CODE, _IS_CONDEMNED = range(3)
+_PID, _EXIT_CODE, _IS_CONDEMNED, _IS_EXITING = range(4)
 
 
 class Reaper:
@@ -60,6 +61,13 @@ class Reaper:
         send_signal(reaper, signal.SIGCONT)  # a suspended reaper would never exit
         send_signal(reaper, signal.SIGALRM)
 
+    def expect_exit(self) -> None:
+        """Have the reaper kill this child after KILL_S seconds. Call this in the child.
+
+        Python could otherwise wait forever at exit for threads that tasks have started.
+        """
+        self._shared[_IS_EXITING] = 1
+
     def fork_child(self) -> None:
         """Fork, and return in the child. The calling process becomes the reaper."""
         reaper = os.getpid()
@@ -84,6 +92,8 @@ class Reaper:
         kill_at_s = math.inf
         while (code := _reap().get(child)) is None:
             number, sender = _wait_for_signal()
+            if self._shared[_IS_EXITING]:
+                kill_at_s = min(kill_at_s, time.monotonic() + KILL_S)
             if self._shared[_IS_CONDEMNED] or time.monotonic() >= kill_at_s:
                 os.kill(child, signal.SIGSTOP)
                 ProcessTree.below(os.getpid(), child).stop(pause=_wait_for_signal)

@@ -297,6 +297,7 @@ class QueueRunner:
         for attempt in self._running.values():
             was_ending = attempt.is_cancelled or attempt.has_timed_out
             attempt.is_requeued = self._requeues_on_shutdown and not was_ending
+            attempt.cut_off()
         self._cancel(settling=False)
         await self._wait_for_jobs()
         # The client closes after this, which releases the locks that the tasks hold.

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from dss.client_common.processes.helpers import helper_command
 from dss.client_common.processes.linux import mark_of
-from dss.client_common.processes.table import running_processes
+from dss.client_common.processes.table import Table
 from dss.client_common.processes.trees import GRACE_S, KILLED_S, POLL_S, ProcessTree
 
 
@@ -74,4 +74,4 @@ def main() -> None:
 
 def _is_any_running(marks: dict[int, int]) -> bool:
     children = {pid for pid, mark in marks.items() if mark_of(pid) == mark}
-    return bool(children) and any(process.pid in children for process in running_processes())
+    return bool(children) and not children.isdisjoint(Table().by_pid)

@@ -50,6 +50,15 @@ def mark_of(pid: int) -> int | None:
     return None
 
 
+def set_mark(pid: int, mark: int) -> None:
+    """Give `mark` to a running process, and to the processes that it starts from now on."""
+    if sys.platform == "linux":
+        import resource
+
+        with suppress(OSError, ValueError):
+            resource.prlimit(pid, _RLIMIT_LOCKS, (mark, resource.RLIM_INFINITY))
+
+
 def can_mark() -> bool:
     """Return True unless the system or its hard limit rules out marks."""
     if sys.platform == "linux":

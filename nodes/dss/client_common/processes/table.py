@@ -1,9 +1,18 @@
-"""Lists the processes of this machine: from `/proc` on Linux, and from `ps` on other systems."""
+"""Lists the processes of this machine: from `/proc` on Linux, and from `ps` on other systems.
+
+A listing costs time in proportion to all processes, so the threads that need one share it.
+"""
 
 import os
 import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
+
+from dss.client_common.processes.linux import mark_of
 
 _LISTINGS_MAX: Final = 20
 """How often `/proc` is listed for new processes. A busy machine never stops starting them."""
@@ -18,11 +27,69 @@ class Process(NamedTuple):
     """On Linux, in ticks of the clock in `dss.base.clock`."""
 
 
-def running_processes() -> dict[Process, int]:
-    """Return the pid of each running process's parent. Return nothing if there is no list."""
-    if sys.platform == "linux":
-        return _read_proc()
-    return _run_ps() if hasattr(os, "fork") else {}
+class Table:
+    """The running processes, with indexes. It is empty on a system that does not list them."""
+
+    def __init__(self) -> None:
+        self.began_s = time.monotonic()
+        self.by_pid: dict[int, Process] = {}
+        self.parents: dict[Process, int] = {}
+        self.marks: dict[Process, int | None] = {}
+        self._children: dict[int, list[Process]] = defaultdict(list)
+        self._marked: dict[int | None, list[Process]] = defaultdict(list)
+        for process, parent in _read_proc() if sys.platform == "linux" else _run_ps():
+            mark = mark_of(process.pid)
+            self.by_pid[process.pid] = process
+            self.parents[process] = parent
+            self.marks[process] = mark
+            self._children[parent].append(process)
+            self._marked[mark].append(process)
+
+    def children(self, *pids: int) -> list[Process]:
+        return [child for pid in pids for child in self._children.get(pid, ())]
+
+    def marked(self, *marks: int) -> list[Process]:
+        return [process for mark in marks for process in self._marked.get(mark, ())]
+
+    def lineage(self, process: Process) -> list[Process]:
+        """Return a process and its ancestors. They end below this process, if that is one."""
+        lineage = [process]
+        while (parent := self.parents[lineage[-1]]) != os.getpid():
+            ancestor = self.by_pid.get(parent)
+            if ancestor is None or ancestor in lineage:  # A reused pid can close a cycle.
+                break
+            lineage.append(ancestor)
+        return lineage
+
+
+_latest: Table | None = None
+_mutexes: Final[dict[int, threading.Lock]] = {}
+"""By pid, the mutex of `_latest`. A forked child needs its own."""
+
+
+def table_since(time_s: float) -> Table:
+    """Return a table whose listing began after a time of `time.monotonic`."""
+    global _latest
+    with _mutexes.setdefault(os.getpid(), threading.Lock()):
+        if _latest is None or _latest.began_s <= time_s:
+            _latest = Table()
+        return _latest
+
+
+def children_of(pid: int, thread: int) -> set[int]:
+    """Return the pids that a process's thread has started. Only Linux reports them."""
+    return set(map(int, read_proc_file(f"{pid}/task/{thread}/children").split()))
+
+
+def is_running(process: Process) -> bool:
+    """Return True if Linux reports that a process has not ended."""
+    entry = _read_stat(process.pid) if sys.platform == "linux" else None
+    return entry is not None and entry[0] == process
+
+
+def is_multiprocessing_helper(process: Process, module: str) -> bool:
+    """Return True for a process that runs `forkserver` or `resource_tracker` as its program."""
+    return f".{module} import main;".encode() in read_proc_file(f"{process.pid}/cmdline")
 
 
 def read_proc_file(path: str) -> bytes:
@@ -52,28 +119,33 @@ def _is_proc_usable() -> bool:
     return read_proc_file("self/stat").startswith(b"%d " % os.getpid())
 
 
-def _read_proc() -> dict[Process, int]:
-    parents: dict[Process, int] = {}
+def _read_stat(pid: int) -> tuple[Process, int] | None:
+    """Return a running process and its parent's pid."""
+    # These are the fields of proc_pid_stat(5), from the third one.
+    if fields := read_proc_file(f"{pid}/stat").rpartition(b")")[2].split():
+        state, parent, threads, started = fields[0], fields[1], fields[17], fields[19]
+        # A process whose main thread has exited looks like a zombie, but still runs.
+        if state not in b"ZX" or int(threads) > 1:
+            return Process(pid, started), int(parent)
+    return None
+
+
+def _read_proc() -> Iterator[tuple[Process, int]]:
     seen: set[str] = set()
     if not _is_proc_usable():
-        return parents
+        return
     # A process may fork and exit while the others are read. Its child is in the next listing.
     for _ in range(_LISTINGS_MAX):
         names = {name for name in os.listdir("/proc") if name.isdigit()} - seen
         if not names:
             break
         seen |= names
-        for pid in sorted(map(int, names)):
-            # These are the fields of proc_pid_stat(5), from the third one.
-            if fields := read_proc_file(f"{pid}/stat").rpartition(b")")[2].split():
-                state, parent, threads, started = fields[0], fields[1], fields[17], fields[19]
-                # A process whose main thread has exited looks like a zombie, but still runs.
-                if state not in b"ZX" or int(threads) > 1:
-                    parents[Process(pid, started)] = int(parent)
-    return parents
+        yield from filter(None, map(_read_stat, sorted(map(int, names))))
 
 
-def _run_ps() -> dict[Process, int]:
+def _run_ps() -> list[tuple[Process, int]]:
+    if not hasattr(os, "fork"):
+        return []
     import posix  # gevent's replacements need its event loop, which must not run in a reaper
 
     reader, writer = os.pipe()
@@ -82,14 +154,14 @@ def _run_ps() -> dict[Process, int]:
             actions = [(os.POSIX_SPAWN_DUP2, writer, 1)]
             ps = posix.posix_spawn(_PS[0], _PS, {}, file_actions=actions)
         except OSError:  # A sandbox forbids it.
-            return {}
+            return []
         finally:
             os.close(writer)
         rows = [line.split(maxsplit=3) for line in output]
     with suppress(ChildProcessError):
         posix.waitpid(ps, 0)
-    return {
-        Process(int(pid), started): int(parent)
+    return [
+        (Process(int(pid), started), int(parent))
         for pid, parent, state, started in rows
         if int(pid) != ps and not state.startswith(b"Z")
-    }
+    ]

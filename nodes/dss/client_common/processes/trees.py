@@ -8,13 +8,20 @@ therefore found by ancestry, and its orphans by the means in linux.py.
 import os
 import signal
 import time
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
-from dss.client_common.processes.linux import mark_of
-from dss.client_common.processes.table import Process, is_in_mask, pipes_of, running_processes
+from dss.client_common.processes.table import (
+    Process,
+    Table,
+    children_of,
+    is_in_mask,
+    is_multiprocessing_helper,
+    is_running,
+    pipes_of,
+    table_since,
+)
 
 GRACE_S: Final = 5.0
 """The time between SIGTERM and SIGKILL, in which a process can clean up."""
@@ -27,6 +34,9 @@ POLL_S: Final = 0.05
 
 _FREEZES_MAX: Final = 10
 """How often a stop looks for new processes before SIGTERM. Those that it misses get SIGKILL."""
+
+_stopping: Final[set[ProcessTree]] = set()
+"""The trees that this process is stopping."""
 
 
 def send_signal(pid: int, number: int) -> None:
@@ -41,16 +51,18 @@ class ProcessTree:
     The methods block, so an event loop must call them in a thread.
 
     Args:
-        is_root: takes a process and its parent's pid.
+        roots: selects the roots from a table.
         spared: the pids of processes that are not members, in addition to the calling process.
     """
 
     def __init__(
-        self, is_root: Callable[[Process, int], bool], spared: Collection[int] = ()
+        self, roots: Callable[[Table], Iterable[Process]], spared: Collection[int] = ()
     ) -> None:
-        self._is_root = is_root
+        self._roots = roots
         self._spared = {os.getpid(), *spared}
         self._members: dict[Process, int] = {}
+        self._children: dict[Process, set[int] | None] = {}
+        """The pids of each member's children at the last poll, or None if the member had ended."""
         self._readers: set[Process] = set()
         """The members whose SIGTERM waits, because they read the output of a cleanup."""
         self.terminated: set[Process] = set()
@@ -61,30 +73,38 @@ class ProcessTree:
     @staticmethod
     def below(*pids: int, spared: Collection[int] = ()) -> ProcessTree:
         """Return the tree of some processes' descendants, without those processes."""
-        return ProcessTree(lambda _, parent: parent in pids, {*pids, *spared})
+        return ProcessTree(lambda table: table.children(*pids), {*pids, *spared})
 
     @staticmethod
     def marked(*marks: int, spared: Collection[int] = ()) -> ProcessTree:
         """Return the tree of the processes that carry one of the marks."""
-        return ProcessTree(lambda process, _: mark_of(process.pid) in marks, spared)
+        return ProcessTree(lambda table: table.marked(*marks), spared)
 
-    def find(self) -> dict[Process, int]:
-        """Return the running members, each with its parent's pid, and parents first."""
-        parents = running_processes()
-        children = defaultdict(list)
-        roots = []
-        for process, parent in parents.items():
-            if process.pid not in self._spared:
-                children[parent].append(process)
-                if process in self._members or self._is_root(process, parent):
-                    roots.append(process)
+    def find(self, age_s: float = 0.0) -> dict[Process, int]:
+        """Return the running members, each with its parent's pid, and parents first.
+
+        Args:
+            age_s: how old the listing may be.
+        """
+        now_s = time.monotonic()
+        if self in _stopping and len(_stopping) > 1:
+            # As in a group commit, all stops wait for the same instant, and share one listing.
+            time.sleep(POLL_S - now_s % POLL_S)
+        table = table_since(now_s - age_s)
+        parents = table.parents
+        roots = [
+            process
+            for process in (*self._members, *self._roots(table))
+            if process in parents and not self._is_spared(process, parents[process])
+        ]
         root_pids = {process.pid for process in roots}
         pending = [process for process in roots if parents[process] not in root_pids]
         members = {}
         while pending:
             process = pending.pop()
-            members[process] = parents[process]
-            pending += children.pop(process.pid, ())
+            if process not in members and process.pid not in self._spared:
+                members[process] = parents[process]
+                pending += table.children(process.pid)
         cleaning = {process.pid for process in members.keys() & self.terminated}
         for process, parent in members.items():
             if parent in cleaning and process not in self._members:
@@ -111,18 +131,40 @@ class ProcessTree:
             is_urgent: returns True to end the grace period early.
             killed_s: how long to wait after the grace period.
         """
-        if not self._terminate():
-            return
-        kill_at_s = time.monotonic() + grace_s
+        _stopping.add(self)
+        try:
+            if not self._terminate():
+                return
+            kill_at_s = time.monotonic() + grace_s
+            while members := self._poll():
+                if self._readers and self._readers - _readers_of_handlers(members):
+                    self._terminate()
+                if time.monotonic() >= kill_at_s or is_urgent():
+                    _send_all(self.find(), signal.SIGKILL)
+                    if time.monotonic() >= kill_at_s + killed_s:
+                        return
+                pause()
+        finally:
+            _stopping.discard(self)
+
+    def _is_spared(self, root: Process, parent: int) -> bool:
+        if root.pid in self._spared:
+            return True
+        # A resource tracker ignores SIGTERM, and serves all tasks of its parent. Once that has
+        # exited, the tracker deletes its shared memory and semaphores, and exits too.
+        return parent in self._spared and is_multiprocessing_helper(root, "resource_tracker")
+
+    def _poll(self) -> dict[Process, int]:
+        """Return the running members. List all processes only if a member has ended or forked."""
+        earlier = self._children
+        self._children = {
+            member: children_of(member.pid, member.pid) if is_running(member) else None
+            for member in self._members
+        }
+        if earlier and self._children == earlier and None not in earlier.values():
+            return self._members
         # One listing can miss a process that is being adopted.
-        while members := self.find() or self.find():
-            if self._readers and self._readers - _readers_of_handlers(members):
-                self._terminate()
-            if time.monotonic() >= kill_at_s or is_urgent():
-                _send_all(members, signal.SIGKILL)
-                if time.monotonic() >= kill_at_s + killed_s:
-                    return
-            pause()
+        return self.find() or self.find()
 
     def _terminate(self) -> bool:
         """Send SIGTERM at one instant to the members that need it. Return False without members."""

@@ -4,6 +4,7 @@ import logging
 import sys
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -33,7 +34,7 @@ def test_another_thread_is_writing_a_log_record__the_child_can_still_log(monkeyp
     thread = threading.Thread(target=logger.error, args=["in the parent"])
     thread.start()
     stream.is_writing.wait()
-    child = _Child(lambda _: logger.error("in the child"), ChildTables(1, 1))
+    child = _Child(lambda _: logger.error("in the child"), ChildTables(1, 1), Mock())
     thread.join()
     child.process.join()
     child.pipe.close()

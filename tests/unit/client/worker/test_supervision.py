@@ -2,7 +2,6 @@
 
 import asyncio
 import multiprocessing
-import signal
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock, Mock
@@ -64,7 +63,7 @@ class Host:
         context = SimpleNamespace(Process=lambda target: self.children[-1])
         forking = SimpleNamespace(Pipe=self.new_child, get_context=lambda method: context)
         for name, fake in {
-            "time": self, "multiprocessing": forking, "in_child": Mock(),
+            "time": self, "multiprocessing": forking, "in_child": Mock(), "InheritedState": Mock(),
             "Reaper": lambda: self.children[-1],
         }.items():  # fmt: skip
             monkeypatch.setattr(processes, name, fake)
@@ -128,7 +127,7 @@ def test_child_is_recycled__it_is_replaced_at_once(host, caplog):
 def test_child_fails__the_parent_stops_all_and_raises_the_first_error(host, caplog):
     pipe = Mock()
     for reason in ("first", "second"):
-        Parent(pipe, None).fail(Forbidden(reason))
+        Parent(pipe, None, Mock()).fail(Forbidden(reason))
     messages = [call.args[0] for call in pipe.send_bytes.call_args_list]
     with pytest.raises(Forbidden, match="first"):
         host.play({2: lambda: host.children[0].exit(*messages)})
@@ -166,12 +165,11 @@ def test_children_ignore_the_stop__they_are_cut_off_and_then_killed(host, is_for
 
 
 @pytest.fixture
-def link(monkeypatch):
+def link():
     """Yield a child's link to its parent, and the parent's end of the pipe."""
-    monkeypatch.setattr(signal, "setitimer", Mock())
     parent_end, child_end = multiprocessing.Pipe()
     with parent_end, child_end:
-        yield Parent(child_end, None), parent_end
+        yield Parent(child_end, None, Mock()), parent_end
 
 
 @pytest.mark.parametrize(
@@ -196,7 +194,7 @@ async def test_child__stops_gracefully_unless_the_pipe_closes(link, event, delay
     await link[0].run_child(work)
     await asyncio.sleep(0)
     assert (link[0].started, len(asyncio.all_tasks())) == (True, 1)
-    signal.setitimer.assert_called_once_with(signal.ITIMER_REAL, KILL_S)
+    link[0]._reaper.expect_exit.assert_called_once_with()
 
 
 @instant
@@ -229,7 +227,7 @@ def test_child_raises__it_cleans_up_and_only_a_failed_start_stops_the_parent(
     ):
         monkeypatch.setattr(processes, name, getattr(host, name))
     host.multiprocessing.Pipe.return_value = Mock(), pipe
-    processes._Child(work, None)
+    processes._Child(work, None, Mock())
     with pytest.raises(KeyError):
         host.multiprocessing.get_context().Process.call_args.kwargs["target"]()
     assert (pipe.send_bytes.called, host.stop_abandoned_subprocesses.called) == (

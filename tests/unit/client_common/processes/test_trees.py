@@ -2,11 +2,14 @@
 
 import subprocess
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
+from dss.client_common.processes import table
 from dss.client_common.processes.linux import marking, new_mark
 from dss.client_common.processes.trees import ProcessTree
 from helpers.inputs.process_shapes import POLITE, SHAPES, Shapes
@@ -78,3 +81,39 @@ def test_process_keeps_forking_and_exiting__it_is_caught(start, tmp_path):
     wait_until("it runs", (tmp_path / "on").exists, 60)
     tree.stop(0.1, killed_s=60)
     assert process.communicate(timeout=30) == (b"", None), "a survivor would keep the pipe open"
+
+
+@pytest.fixture
+def listings(monkeypatch):
+    """Return a list that grows with each listing of all processes."""
+    listings, read = [], table._read_proc
+    monkeypatch.setattr(table, "_read_proc", lambda: listings.append(None) or read())
+    return listings
+
+
+def test_many_trees_are_stopped_at_once__they_share_their_listings(start, listings):
+    def stop(tree):
+        barrier.wait()
+        tree.stop(60)
+
+    count = 60
+    processes, trees = zip(*(start(["sleep", "600"]) for _ in range(count)), strict=True)
+    barrier = threading.Barrier(count)
+    with ThreadPoolExecutor(count) as pool:
+        list(pool.map(stop, trees))
+    assert {process.wait() for process in processes} == {-15}
+    assert len(listings) < count, "one stop needs at least four listings"
+
+
+def test_process_cleans_up_slowly__the_polls_list_no_processes(start, listings):
+    def pause():
+        polls.append(len(listings))
+        if len(polls) == 20:
+            process.stdin.close()
+
+    command = ["sh", "-c", "trap '' TERM; echo; read line"]
+    process, tree = start(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    process.stdout.readline()
+    polls = []
+    tree.stop(60, pause=pause)
+    assert polls[1] == polls[19]
