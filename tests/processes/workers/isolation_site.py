@@ -1,6 +1,7 @@
 """A worker of any API whose task uses the means that its argument names."""
 
 import asyncio
+import logging
 import os
 import signal
 import sys
@@ -104,6 +105,7 @@ def celery_task():
 
 
 def work():
+    logging.disable(logging.WARNING)  # A fork while another thread logs would hang at its exit.
     if KIND == "django":
         from dss.django_tasks import worker
 

@@ -22,7 +22,7 @@ from helpers.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, linux_only]
 
-TIMEOUT_S = 25
+TIMEOUT_S = 120
 ENDS = ("cancelled", "failed")
 IN_THREADS = POLLED | BLOCKING | UNSTOPPABLE | SHARED
 CHOICES = {

@@ -19,7 +19,7 @@ from typing import Final
 from dss.base.errors import Invalid
 from dss.client.worker.base import log_to_terminal
 from dss.client.worker.stop_signals import stopped_by_signals
-from dss.client_common.processes.linux import PR_SET_PDEATHSIG, load_prctl
+from dss.client_common.processes.linux import die_with
 
 RELOAD_GRACE_S: Final = 2.0
 """The default of `--grace` with `--reload`, so that a long task does not delay the new code."""
@@ -46,9 +46,8 @@ def attach_to_supervisor() -> bool:
         os._exit(1)
 
     if os.name == "posix":
-        # Linux kills even a process that holds the GIL. The thread covers the other systems, and
-        # a supervisor that has died already.
-        load_prctl()(PR_SET_PDEATHSIG, signal.SIGKILL)
+        # Linux kills even a process that holds the GIL. The thread covers the other systems.
+        die_with(int(text))
         threading.Thread(target=exit_when_orphaned, name="dss-reload", daemon=True).start()
     return True
 

@@ -43,11 +43,11 @@ from dss.client.worker.forced_stops import (
     grace_over_reason,
 )
 from dss.client.worker.health import ChildrenState, ChildState
-from dss.client.worker.inherited_state import InheritedState
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.reaper import KILL_S, Reaper
 from dss.client.worker.shared_leases import ChildTables, Receipt, TimeLimit
 from dss.client.worker.stop_signals import stopped_by_signals
+lazy from dss.client.worker.inherited_state import InheritedState
 
 STOP: Final = b"stop"
 RECYCLE: Final = b"recycle"

@@ -1,6 +1,7 @@
 """`report_progress`, which passes a value from a running task to its worker's heartbeats."""
 
 import asyncio
+import os
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -47,8 +48,13 @@ def report_progress(value: Any) -> None:
         )
     if (attempt := current_attempt.get()) is not None:
         # An `async def` task gets its cancellation at an `await`, and may report as it cleans up.
-        is_thread_cancelled = attempt.is_cancelled and threading.get_ident() != attempt.loop_thread
-        if is_thread_cancelled and is_own(attempt.branches.origin()):
+        # A fork, such as the worker of a shared pool, has only a stale copy of the attempt.
+        if (
+            attempt.is_cancelled
+            and threading.get_ident() != attempt.loop_thread
+            and attempt.pid == os.getpid()
+            and is_own(attempt.branches.origin())
+        ):
             raise asyncio.CancelledError
         attempt.progress_json = text.decode()
         attempt.on_progress()

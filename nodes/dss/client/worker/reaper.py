@@ -22,8 +22,8 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from dss.client_common.processes.linux import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, load_prctl
-from dss.client_common.processes.trees import ProcessTree, send_signal
+from dss.client_common.processes.linux import become_subreaper, die_with, load_prctl
+from dss.client_common.processes.trees import ProcessTree, collect_children, send_signal
 
 KILL_S: Final = 4.0
 """How long a child gets to requeue its messages after the grace period or its parent's death,
@@ -40,7 +40,7 @@ class Reaper:
 
     def __init__(self) -> None:
         self._parent = os.getpid()
-        self._prctl = load_prctl()
+        load_prctl()
         self._shared = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("i")
 
     @property
@@ -71,16 +71,14 @@ class Reaper:
     def fork_child(self) -> None:
         """Fork, and return in the child. The calling process becomes the reaper."""
         reaper = os.getpid()
-        self._prctl(PR_SET_CHILD_SUBREAPER, 1)
+        become_subreaper()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _awaited_signals())
         if child := os.fork():
             try:
                 self._supervise(child)
             finally:
                 os._exit(0)
-        self._prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != reaper:  # the reaper was killed before that setting took effect
-            os._exit(1)
+        die_with(reaper)
         self._shared[_PID] = os.getpid()
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
@@ -90,7 +88,7 @@ class Reaper:
             signal.signal(awaited, lambda *_: None)
         signal.setitimer(signal.ITIMER_REAL, POLL_INTERVAL_S, POLL_INTERVAL_S)
         kill_at_s = math.inf
-        while (code := _reap().get(child)) is None:
+        while (code := collect_children().get(child)) is None:
             number, sender = _wait_for_signal()
             if self._shared[_IS_EXITING]:
                 kill_at_s = min(kill_at_s, time.monotonic() + KILL_S)
@@ -109,7 +107,7 @@ class Reaper:
         # After an orderly exit, finished tasks may have left processes running on purpose.
         if code or os.getppid() != self._parent:
             ProcessTree.below(os.getpid()).stop(pause=_wait_for_signal)
-            _reap()
+            collect_children()
 
 
 def _awaited_signals() -> set[signal.Signals]:
@@ -124,14 +122,3 @@ def _wait_for_signal() -> tuple[int, int | None]:
         info = signal.sigwaitinfo(_awaited_signals())
         return info.si_signo, info.si_pid
     return signal.sigwait(_awaited_signals()), None
-
-
-def _reap() -> dict[int, int]:
-    """Collect this process's children that have exited, and return their exit codes by pid."""
-    from posix import waitpid  # gevent's `os.waitpid` needs its event loop, which must not run here
-
-    codes = {}
-    with suppress(ChildProcessError):  # no child is left
-        while (exited := waitpid(-1, os.WNOHANG))[0]:
-            codes[exited[0]] = os.waitstatus_to_exitcode(exited[1])
-    return codes

@@ -24,14 +24,15 @@ from typing import Final
 
 from dss.base.clock import boottime_ms
 from dss.client_common.processes.group_signals import Witness
-from dss.client_common.processes.linux import (
-    PR_SET_CHILD_SUBREAPER,
-    PR_SET_PDEATHSIG,
-    load_prctl,
-    marking,
-)
+from dss.client_common.processes.linux import become_subreaper, die_with, marking
 from dss.client_common.processes.table import Process, is_in_mask
-from dss.client_common.processes.trees import GRACE_S, POLL_S, ProcessTree, send_signal
+from dss.client_common.processes.trees import (
+    GRACE_S,
+    POLL_S,
+    ProcessTree,
+    collect_children,
+    send_signal,
+)
 
 EXPIRY_MARGIN_MS: Final = 250
 """How long before a dead wrapper's lock can expire its processes are killed."""
@@ -57,17 +58,16 @@ def main() -> None:
     """Run a command. The wrapper starts this process with `forwarded_signals()` blocked."""
     descriptor, mark, blocked, safe_until_ms, *command = sys.argv[1:]
     wrapper = socket.socket(fileno=int(descriptor))
-    prctl, reaper, signals = load_prctl(), os.getpid(), forwarded_signals()
+    reaper = os.getpid()
+    signals = forwarded_signals()
 
     def prepare() -> None:
-        prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != reaper:  # The reaper was killed before that setting took effect.
-            os._exit(1)
+        die_with(reaper)
         if signal.SIGINT in signals:  # Python's handler would turn it into an exception.
             signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, map(int, blocked.split()))
 
-    prctl(PR_SET_CHILD_SUBREAPER, 1)
+    become_subreaper()
     signal.signal(signal.SIGCHLD, lambda *_: None)
     try:
         with marking(int(mark)):
@@ -177,10 +177,7 @@ class _Reaper:
             self._relay(set(self._own_signals.recv(4_096)) - {signal.SIGCHLD})
         if self._wrapper in ready:
             self._read_wrapper()
-        with suppress(ChildProcessError):  # No child is left.
-            while (exited := os.waitpid(-1, os.WNOHANG))[0]:
-                if exited[0] == self._command:
-                    self._exit_code = os.waitstatus_to_exitcode(exited[1])
+        self._exit_code = collect_children().get(self._command, self._exit_code)
 
     def _relay(self, numbers: set[int]) -> None:
         """Pass this process's signals to the wrapper, for which a command's `kill $PPID` is meant.

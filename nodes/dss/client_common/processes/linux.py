@@ -12,14 +12,15 @@ On other systems, these functions have no effect.
 """
 
 import os
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Final
 
-PR_SET_PDEATHSIG: Final = 1
-PR_SET_CHILD_SUBREAPER: Final = 36
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
 _RLIMIT_LOCKS: Final = 10
 
 
@@ -33,6 +34,18 @@ def load_prctl() -> Callable[[int, int], object]:
             prctl = ctypes.CDLL(None).prctl
             return lambda option, value: prctl(option, ctypes.c_ulong(value), 0, 0, 0)
     return lambda option, value: None
+
+
+def become_subreaper() -> None:
+    """Adopt the orphans among this process's descendants."""
+    load_prctl()(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def die_with(parent: int) -> None:
+    """Have this process killed when its parent ends. A fork's parent calls `load_prctl` first."""
+    load_prctl()(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:  # The parent was killed before that setting took effect.
+        os._exit(1)
 
 
 def new_mark() -> int:

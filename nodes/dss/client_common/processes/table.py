@@ -94,9 +94,15 @@ def is_multiprocessing_helper(process: Process, module: str) -> bool:
 
 def read_proc_file(path: str) -> bytes:
     """Return the content of a file below `/proc`, or nothing if its process has ended."""
-    with suppress(OSError), open(f"/proc/{path}", "rb", buffering=0) as file:
-        return file.read()
-    return b""
+    content = b""
+    with suppress(OSError):
+        descriptor = os.open(f"/proc/{path}", os.O_RDONLY)  # `open` needs twice the system calls.
+        try:
+            while chunk := os.read(descriptor, 4_096):
+                content += chunk
+        finally:
+            os.close(descriptor)
+    return content
 
 
 def is_in_mask(process: Process, field: bytes, number: int) -> bool:

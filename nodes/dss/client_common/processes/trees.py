@@ -45,6 +45,17 @@ def send_signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
+def collect_children() -> dict[int, int]:
+    """Collect this process's children that have exited, and return their exit codes by pid."""
+    from posix import waitpid  # gevent's `os.waitpid` needs its event loop, which a reaper lacks
+
+    codes = {}
+    with suppress(ChildProcessError):  # No child is left.
+        while (exited := waitpid(-1, os.WNOHANG))[0]:
+            codes[exited[0]] = os.waitstatus_to_exitcode(exited[1])
+    return codes
+
+
 class ProcessTree:
     """Some root processes and their descendants. A member remains one if its parent exits.
 

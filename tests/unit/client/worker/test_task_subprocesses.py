@@ -13,6 +13,7 @@ from subprocess import PIPE, Popen
 
 import pytest
 
+from dss.client import report_progress
 from dss.client.worker import attempts
 from dss.client.worker.attempts import Attempt
 from helpers.fakes.scripted_queue import message
@@ -84,8 +85,14 @@ def test_shared_thread_has_started_another_tasks_process__it_is_spared(is_wrappe
         pid = await loop.run_in_executor(pool, start)
         stack.callback(os.kill, pid, signal.SIGKILL)
         attempts.current_attempt.set(stopped)
-        await loop.run_in_executor(pool, stopped.subprocesses.stop)
+        is_over = threading.Event()
+        stack.callback(is_over.set)
+        call = loop.run_in_executor(pool, is_over.wait)
+        await until(lambda: stopped.has_threads)
+        await stopped.stop_subprocesses()
         assert alive(pid)
+        is_over.set()
+        await call
 
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
         run(scenario())
@@ -155,3 +162,16 @@ def test_threads_of_abandoned_tasks_have_processes_at_exit__all_are_stopped_at_o
     processes, is_over = [], threading.Event()
     with ExitStack() as stack:
         run(scenario())
+
+
+def test_cancelled_task_has_forked_a_shared_pool__its_jobs_can_report_progress():
+    async def scenario():
+        attempt = new_attempt()
+        attempt.is_cancelled = True
+        attempts.current_attempt.set(attempt)
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.to_thread(report_progress, "in the task's thread")
+        attempt.pid = os.getppid()  # as a fork sees it
+        await asyncio.to_thread(report_progress, "in a fork")
+
+    run(scenario())
