@@ -28,7 +28,6 @@ EXEMPT = {
     ],
     "A periodic timer, or the next request, starts it again": [
         "dss/celery/inbox.py _watch_delivery",
-        "dss/client/queues/heartbeat.py _send",
         "dss/client/queues/leases.py _extend_until_idle",
         "dss/client/queues/slots.py _release_stuck",
         "dss/client/transport/cache_router.py _run",
@@ -42,7 +41,7 @@ EXEMPT = {
         "dss/client/queues/subscription.py _flush",
         "dss/client/sync/loop_thread.py _stop_if_unused",
         "dss/client/transport/throttle.py _expire",
-        "dss/client/worker/runner.py _fail_after_threads",
+        "dss/client/worker/runner.py _settle_after_threads",
         "dss/server/api/http_server/disk_watchdog.py _respond",
         "dss/server/backing_store/redis/pipeline.py _check_deadline",
         "dss/server/consensus/backlog.py expire",
