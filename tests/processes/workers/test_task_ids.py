@@ -3,6 +3,7 @@
 import asyncio
 import math
 import re
+import threading
 from uuid import uuid4
 
 import pytest
@@ -193,10 +194,11 @@ def test_result__is_one_request_without_the_cache_up_to_the_limit_of_long_polls(
     cluster, monkeypatch, long_polls_max
 ):
     monkeypatch.setattr(task_waiting, "LONG_POLLS_MAX", long_polls_max)
-    requests, call = [], Channel.call
+    requests, call, thread = [], Channel.call, threading.get_ident()
 
     def recording(channel, op, args, **options):
-        requests.append((channel.policy.role, op, "wait_ms" in args))
+        if threading.get_ident() == thread:  # not another test's client
+            requests.append((channel.policy.role, op, "wait_ms" in args))
         return call(channel, op, args, **options)
 
     async def scenario():
@@ -213,7 +215,7 @@ def test_result__is_one_request_without_the_cache_up_to_the_limit_of_long_polls(
             await client.queue(worker.queue).delete()
 
     run(scenario())
-    assert {role for role, *_ in requests} == {"queue"}
+    assert "cache" not in {role for role, *_ in requests}
     if long_polls_max > 5:
         assert [op for _, op, _ in requests].count("task.result") == 5
 

@@ -121,7 +121,19 @@ def test_message_of_another_queue__is_unknown():
     with_jobs(scenario, partitions=1)
 
 
-def test_no_leader__an_absent_message_is_not_reported_as_unknown():
+def test_change_of_leader__a_lookup_waits_for_the_new_one():
+    async def scenario(jobs):
+        sent = await jobs.send()
+        await jobs.finish(outcome="succeeded")
+        asyncio.get_running_loop().call_later(0.2, jobs.setting.world.outage())
+        assert await jobs.state(sent) == "succeeded"
+
+    with_jobs(scenario, HISTORY)
+
+
+def test_no_leader__an_absent_message_is_not_reported_as_unknown(monkeypatch):
+    monkeypatch.setattr(lookups, "ELECTION_WAIT_S", 0.1)
+
     async def scenario(jobs):
         sent = await jobs.send()
         jobs.setting.world.outage()

@@ -37,7 +37,9 @@ STEPS_AT_ONCE: Final = 2
 Each waiting caller can start a search, and each step takes a share of every event loop iteration.
 """
 LEADER_BACKOFF_S: Final = 0.1
-"""How long a wait pauses while its partition has no reachable leader."""
+"""How long a lookup or a wait pauses while its partition has no reachable leader."""
+ELECTION_WAIT_S: Final = 2.0
+"""How long a lookup waits for a leader, so that a leadership transfer does not fail it."""
 
 Rank = tuple[int, ...]
 """The message with the highest rank determines the state of a task that has several."""
@@ -145,22 +147,27 @@ class Lookups:
         Raises:
             Unavailable: no leader has confirmed that the message has ended or is unknown.
         """
-        if (stored := await self._find_as_leader(queue, partition, subject)) is not None:
-            return stored
-        for node in self._partitions.possible_leaders(partition):
-            with suppress(DssError):
-                if (stored := await self._find_on(node, queue, partition, subject)) is not None:
-                    return stored
-        # This replica may lag. It may have missed the message's send, or a rerun or a redrive that
-        # has outdated its end. A stale unfinished state is harmless, because callers keep waiting.
-        stored = await self.read(queue, partition, subject)
-        if stored is None or stored.item is None or stored.outcome is not None:
-            raise Unavailable(
-                f"the task cannot be looked up: the leader of partition {partition} is unreachable."
-                " Retry later",
-                retry_after_ms=500,
-            )
-        return stored
+        clock = asyncio.get_running_loop().time
+        deadline_s = clock() + ELECTION_WAIT_S
+        while True:
+            if (stored := await self._find_as_leader(queue, partition, subject)) is not None:
+                return stored
+            for node in self._partitions.possible_leaders(partition):
+                with suppress(DssError):
+                    if (stored := await self._find_on(node, queue, partition, subject)) is not None:
+                        return stored
+            # This replica may lag. It may have missed the send, or a rerun or a redrive that has
+            # outdated the end. A stale unfinished state is harmless, because callers keep waiting.
+            stored = await self.read(queue, partition, subject)
+            if stored is not None and stored.item is not None and stored.outcome is None:
+                return stored
+            if clock() >= deadline_s:
+                raise Unavailable(
+                    f"the task cannot be looked up: the leader of partition {partition} is"
+                    " unreachable. Retry later",
+                    retry_after_ms=500,
+                )
+            await asyncio.sleep(LEADER_BACKOFF_S)
 
     async def _find_on(
         self, node: str, queue: str, partition: int, subject: Subject
