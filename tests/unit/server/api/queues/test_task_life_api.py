@@ -11,6 +11,7 @@ from dss.client.queues.queue import requests_of
 from dss.server.api.common.auth import Guard
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.admin import peek
+from dss.server.services.queues.replicas import leader_reads
 from dss.server.services.queues.send import unique_tasks
 from dss.server.services.queues.tasks import attempts, lookups, upkeep
 from helpers.in_process.queue_servers import run_with_queue_servers
@@ -132,7 +133,7 @@ def test_change_of_leader__a_lookup_waits_for_the_new_one():
 
 
 def test_no_leader__an_absent_message_is_not_reported_as_unknown(monkeypatch):
-    monkeypatch.setattr(lookups, "ELECTION_WAIT_S", 0.1)
+    monkeypatch.setattr(leader_reads, "ELECTION_WAIT_S", 0.1)
 
     async def scenario(jobs):
         sent = await jobs.send()

@@ -2,15 +2,15 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
 
-from dss.base.errors import DssError, Unavailable
+from dss.base.errors import Unavailable
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.endings import CANCELLED
 from dss.server.core.queues.records import LEASED
 from dss.server.core.queues.task_lookup import Found, Unread, look_up
 from dss.server.services.queues.payloads import PayloadLoader
+from dss.server.services.queues.replicas.leader_reads import read_on_leader
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
@@ -74,14 +74,15 @@ class CancelledTasks:
         self, queue: str, partition: int, subjects: list[Subject]
     ) -> list[_Latest | None]:
         request = queue, partition, subjects
-        if (response := await self._find_as_leader(*request)) is not None:
-            return response
-        for node in self._partitions.possible_leaders(partition):
-            with suppress(DssError):
-                response = await FIND_CANCELLED.call(self._transport, node, request)
-                if response is not None:
-                    return response
-        raise _unavailable(partition)
+        response = await read_on_leader(
+            self._partitions,
+            partition,
+            lambda: self._find_as_leader(*request),
+            lambda node: FIND_CANCELLED.call(self._transport, node, request),
+        )
+        if response is None:
+            raise _unavailable(partition)
+        return response
 
     async def _find_as_leader(
         self, queue: str, partition: int, subjects: list[Subject]

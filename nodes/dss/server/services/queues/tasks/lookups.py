@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -23,6 +23,7 @@ from dss.server.core.queues.whereabouts import TaskFilter
 from dss.server.services.queues.admin.items import PeekedItem, item_of, with_task
 from dss.server.services.queues.admin.peek import Peeker, PeekRequest
 from dss.server.services.queues.payloads import PayloadLoader
+from dss.server.services.queues.replicas.leader_reads import LEADER_BACKOFF_S, read_on_leader
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.services.queues.tasks.waiters import Subject, Waiters
 from dss.server.transport.ports import Transport
@@ -36,10 +37,6 @@ STEPS_AT_ONCE: Final = 2
 """How many first steps of searches a node executes at once, and separately how many later steps.
 Each waiting caller can start a search, and each step takes a share of every event loop iteration.
 """
-LEADER_BACKOFF_S: Final = 0.1
-"""How long a lookup or a wait pauses while its partition has no reachable leader."""
-ELECTION_WAIT_S: Final = 2.0
-"""How long a lookup waits for a leader, so that a leadership transfer does not fail it."""
 
 Rank = tuple[int, ...]
 """The message with the highest rank determines the state of a task that has several."""
@@ -147,27 +144,28 @@ class Lookups:
         Raises:
             Unavailable: no leader has confirmed that the message has ended or is unknown.
         """
-        clock = asyncio.get_running_loop().time
-        deadline_s = clock() + ELECTION_WAIT_S
-        while True:
-            if (stored := await self._find_as_leader(queue, partition, subject)) is not None:
-                return stored
-            for node in self._partitions.possible_leaders(partition):
-                with suppress(DssError):
-                    if (stored := await self._find_on(node, queue, partition, subject)) is not None:
-                        return stored
-            # This replica may lag. It may have missed the send, or a rerun or a redrive that has
-            # outdated the end. A stale unfinished state is harmless, because callers keep waiting.
-            stored = await self.read(queue, partition, subject)
-            if stored is not None and stored.item is not None and stored.outcome is None:
-                return stored
-            if clock() >= deadline_s:
-                raise Unavailable(
-                    f"the task cannot be looked up: the leader of partition {partition} is"
-                    " unreachable. Retry later",
-                    retry_after_ms=500,
-                )
-            await asyncio.sleep(LEADER_BACKOFF_S)
+        request = queue, partition, subject
+        stored = await read_on_leader(
+            self._partitions,
+            partition,
+            partial(self._find_as_leader, *request),
+            lambda node: self._find_on(node, *request),
+            partial(self._read_unfinished, *request),
+        )
+        if stored is None:
+            raise Unavailable(
+                f"the task cannot be looked up: the leader of partition {partition} is unreachable."
+                " Retry later",
+                retry_after_ms=500,
+            )
+        return stored
+
+    async def _read_unfinished(self, queue: str, partition: int, subject: Subject) -> Stored | None:
+        # This replica may lag. It may have missed the message's send, or a rerun or a redrive that
+        # has outdated its end. A stale unfinished state is harmless, because callers keep waiting.
+        stored = await self.read(queue, partition, subject)
+        is_unfinished = stored is not None and stored.item is not None and stored.outcome is None
+        return stored if is_unfinished else None
 
     async def _find_on(
         self, node: str, queue: str, partition: int, subject: Subject

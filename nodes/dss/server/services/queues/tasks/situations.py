@@ -17,8 +17,9 @@ from dss.server.core.queues.receipts import message_id
 from dss.server.services.queues.admin.finished import FinishedTask
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.receive.workers import WorkerRecord
+from dss.server.services.queues.replicas.leader_reads import LEADER_BACKOFF_S
 from dss.server.services.queues.replicas.partitions import Partitions
-from dss.server.services.queues.tasks.lookups import LEADER_BACKOFF_S, Lookups, Stored
+from dss.server.services.queues.tasks.lookups import Lookups, Stored
 
 IdKind = Literal["message", "task"]
 
