@@ -26,7 +26,7 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.records import Failure
 from dss.server.core.queues.reports import FailureReport
 
-QUEUE_BYTES: Final = 192
+QUEUE_BYTES: Final = 208
 """The memory of a queue in each partition."""
 FLOW_BYTES: Final = 224
 """The extra memory of a fair or limited queue in each partition."""
