@@ -107,6 +107,10 @@ def test_a_worker_that_may_still_send_a_successor__fails_the_move(site, directio
     wait_until("the worker does not respond", is_unnoticed_by_remote_control, 180)
     assert "still consumes from the old broker" in site.warnings
     kill(worker)
+    if old == site.dss:  # Redis has forgotten the killed task, whereas DSS has its dead letter.
+        wait_until("the lease expires", lambda: list(site.queue().dead_letters()), 180)
+        assert (site.move(old, new)[0], site.left()) == (1, {outcomes.DEAD: 1})
+        site.queue().drop_dead()
     wait_until("the move succeeds", lambda: site.move(old, new) == (0, {}), 180)
 
 
