@@ -12,14 +12,15 @@ On other systems, these functions have no effect.
 """
 
 import os
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Final
 
-PR_SET_PDEATHSIG: Final = 1
-PR_SET_CHILD_SUBREAPER: Final = 36
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
 _RLIMIT_LOCKS: Final = 10
 
 
@@ -35,6 +36,18 @@ def load_prctl() -> Callable[[int, int], object]:
     return lambda option, value: None
 
 
+def become_subreaper() -> None:
+    """Adopt the orphans among this process's descendants."""
+    load_prctl()(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def die_with(parent: int) -> None:
+    """Have this process killed when its parent ends. A fork's parent calls `load_prctl` first."""
+    load_prctl()(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:  # The parent was killed before that setting took effect.
+        os._exit(1)
+
+
 def new_mark() -> int:
     """Return a unique mark. It is larger than any real limit, and a float holds it exactly."""
     return 1 << 52 | int.from_bytes(os.urandom(7)) >> 4
@@ -48,6 +61,15 @@ def mark_of(pid: int) -> int | None:
         with suppress(OSError):
             return resource.prlimit(pid, _RLIMIT_LOCKS)[0]
     return None
+
+
+def set_mark(pid: int, mark: int) -> None:
+    """Give `mark` to a running process, and to the processes that it starts from now on."""
+    if sys.platform == "linux":
+        import resource
+
+        with suppress(OSError, ValueError):
+            resource.prlimit(pid, _RLIMIT_LOCKS, (mark, resource.RLIM_INFINITY))
 
 
 def can_mark() -> bool:
