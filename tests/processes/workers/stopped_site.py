@@ -6,7 +6,7 @@ import os
 import shlex
 import subprocess
 import time
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from multiprocessing.shared_memory import SharedMemory
@@ -14,6 +14,10 @@ from pathlib import Path
 
 QUEUE, KIND = os.environ["QUEUE"], os.environ["KIND"]
 TIMEOUT_S = float(os.environ["LIMIT"]) or None
+threads = ThreadPoolExecutor(1)
+processes = (
+    ProcessPoolExecutor(1, multiprocessing.context.ForkContext()) if KIND == "async" else None
+)
 
 
 def convert(command):
@@ -71,11 +75,16 @@ elif KIND == "async":
     from dss.client import Worker
 
     worker = Worker(queue=QUEUE, grace=0.1)
+    processes = ProcessPoolExecutor(1, multiprocessing.context.ForkContext())
 
     @worker.task("convert", retries=0, timeout=TIMEOUT_S)
     async def convert_async(command):
         process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.DEVNULL)
         await process.wait()
+
+    @worker.task("pooled", retries=0, timeout=TIMEOUT_S)
+    async def pooled(command):
+        await asyncio.get_running_loop().run_in_executor(processes, convert, command)
 
     @worker.task("daemon")
     async def daemon():
@@ -90,6 +99,7 @@ else:
     )
     worker.task("daemon")(start_daemon)
     worker.task("memory")(hold_memory)
+    worker.task("pooled", retries=0)(lambda command: threads.submit(convert, command).result())
     worker.task("system", retries=0)(lambda command: os.system(shlex.join(command)))
 
     @worker.task("convert", retries=0, timeout=TIMEOUT_S)

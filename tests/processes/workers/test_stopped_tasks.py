@@ -171,6 +171,31 @@ def test_shutdown_cuts_off_os_system__its_processes_end(site, shape):
     site.shapes.assert_stopped()
 
 
+@pytest.mark.parametrize("kind", ["thread", "async"])
+def test_shutdown_cuts_off_a_call_in_a_shared_pool__the_worker_exits_without_its_processes(site):
+    site.start()
+    daemon = site.leave_daemon()
+    site.start_shapes("script", task="pooled")
+    site.worker.terminate()
+    assert site.worker.wait(30) == 0
+    assert not site.shapes.running()
+    assert not (site.folder / "went-on").exists()
+    assert alive(daemon)
+
+
+@pytest.mark.parametrize("kind", ["async"])
+def test_shared_pool_still_runs_a_call__the_worker_exits_at_the_second_signal(site, capfd):
+    site.start(LIMIT_S)
+    site.start_shapes("script", task="pooled")
+    site.wait_for_settlement()
+    site.worker.terminate()
+    wait_until("the worker says why it waits", lambda: "signal again" in capfd.readouterr().err, 30)
+    assert site.shapes.running()
+    site.worker.terminate()
+    assert site.worker.wait(30) == 0
+    assert not site.shapes.running()
+
+
 @pytest.mark.parametrize("way", ["SIGTERM", "SIGKILL", "soft limit"])
 @pytest.mark.parametrize("kind", ["celery-prefork"])
 def test_celery_terminates_a_task__its_processes_end_before_it_is_acknowledged(site, way):

@@ -12,6 +12,7 @@ from dss.base.errors import Invalid
 from dss.cli.common.connect import sdk_headers
 from dss.cli.queues.reloader import RELOAD_GRACE_S, Supervisor, attach_to_supervisor
 from dss.client import Worker, sync
+from dss.client.worker.program_exit import supervise_exit
 
 _OPTIONS = (
     "queues", "concurrency", "processes", "max_tasks", "max_memory_mib", "grace",
@@ -44,6 +45,7 @@ def worker(args: argparse.Namespace) -> int:
             found.run()
     else:
         found.run()
+    supervise_exit()
     return 0
 
 

@@ -57,5 +57,6 @@ Processes:
 * `inherited_state.py`: repairs what a fork changes for a task, such as module-level pools.
 * `shared_leases.py`: lets the parent extend and settle its children's leases.
 * `child_schedules.py`: hands a schedule that a child adds to the parent.
+* `program_exit.py`: keeps the calls of pools from blocking the exit.
 * `stop_signals.py`: routes SIGTERM and SIGINT to the workers of this process.
 """

@@ -30,7 +30,7 @@ def describe(
 def _request_stop(attempt: Attempt, tasks: TaskSet) -> None:
     """Make a task's thread raise when it next reports progress or waits for a subprocess."""
     attempt.is_cancelled = True
-    tasks.spawn(attempt.stop_subprocesses())
+    tasks.spawn(attempt.stop_threads())
 
 
 def _interrupt(attempt: Attempt, job: asyncio.Task[None] | None) -> bool:

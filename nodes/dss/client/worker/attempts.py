@@ -6,6 +6,7 @@ such threads, because it must not let the message be redelivered while they run.
 
 import asyncio
 import atexit
+import math
 import os
 import threading
 from collections.abc import Callable, Mapping
@@ -13,7 +14,7 @@ from concurrent.futures import CancelledError, Executor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 from weakref import WeakSet
 
 from msgspec.structs import replace
@@ -32,6 +33,10 @@ SHUTDOWN_GRACE_S: Final = 3.0
 """The time between SIGTERM and SIGKILL for a task's subprocesses when the worker shuts down. It is
 less than KILL_S in reaper.py, so that the worker can still requeue the task.
 """
+LATE_SUBPROCESS_S: Final = GRACE_S
+"""How long a subprocess may run if a cancelled task starts it, because it may be a cleanup."""
+THREAD_POLL_S: Final = 0.05
+"""How often the worker checks whether the threads of a cancelled task have ended."""
 
 current_attempt: Final[ContextVar[Attempt | None]] = uninherited(
     ContextVar("dss-task", default=None)
@@ -45,6 +50,9 @@ it only while something, such as its running thread, refers to it.
 
 class Attempt:
     """One call of a task's function. Create it on the worker's event loop."""
+
+    any_was_cut_off: ClassVar[bool] = False
+    """True once a shutdown has cut off an attempt in this process."""
 
     def __init__(
         self, name: str, queue: str, message: Message, on_progress: Callable[[], None]
@@ -116,7 +124,7 @@ class Attempt:
 
     def cut_off(self) -> None:
         """Record that a shutdown stops the attempt, even with what it shares with other tasks."""
-        self.subprocesses.is_shutdown = True
+        Attempt.any_was_cut_off = self.subprocesses.is_shutdown = True
         self.branches.claim_all()
 
     def abandon(self) -> None:
@@ -157,12 +165,24 @@ class Attempt:
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([self._stop])
 
+    async def stop_threads(self) -> None:
+        """Wait until the task's threads have ended, and stop the subprocesses that delay that."""
+        await self.stop_subprocesses()
+        stop_at_s = math.inf
+        while self.has_threads:
+            await asyncio.sleep(THREAD_POLL_S)
+            if clock_s() >= stop_at_s:
+                await self.stop_subprocesses()
+                stop_at_s = math.inf
+            elif self.subprocesses.has_new or self.subprocesses.thread_children():
+                stop_at_s = min(stop_at_s, clock_s() + LATE_SUBPROCESS_S)
+
     def raise_if_interrupted(self) -> None:
         """Call this when the function has returned, to keep an incomplete run from succeeding.
 
         A cancellation may have stopped the task's subprocesses without the function noticing.
         """
-        if self.is_requeued or (self.is_cancelled and self._stop is not None):
+        if self.is_requeued or (self.is_cancelled and self.subprocesses.has_stopped_any):
             raise asyncio.CancelledError
 
     @property

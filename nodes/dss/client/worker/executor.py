@@ -37,8 +37,6 @@ from dss.client.worker.verdicts import (
 
 CLEANUP_S: Final = 5.0
 """How long a task gets to clean up after the shutdown or its timeout has cancelled it."""
-THREAD_POLL_S: Final = 0.05
-"""How often the worker checks whether the threads of a cancelled task have ended."""
 
 type _Task = TaskBase[..., Any]
 
@@ -145,9 +143,7 @@ class Executor:
                 heartbeats.finish(attempt.name, attempt.task_id, attempt.began_s, "cancelled")
                 await heartbeats.end()
                 await self._leases.await_kill(message, attempt.name)
-            await attempt.stop_subprocesses()
-            while attempt.has_threads:  # noqa: ASYNC110 (threads have no event to await)
-                await asyncio.sleep(THREAD_POLL_S)
+            await attempt.stop_threads()
         await attempt.stop_subprocesses()  # Its threads may have started further ones.
         return Cancelled()
 

@@ -30,13 +30,14 @@ from dss.client.queues.task_logs import TaskLabel, label_of, log_task
 from dss.client.worker.activity import describe
 from dss.client.worker.attempts import (
     SHUTDOWN_GRACE_S,
+    THREAD_POLL_S,
     Attempt,
     current_attempt,
     track_executor_calls,
 )
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.declared_settings import refuse_dead_letters
-from dss.client.worker.executor import CLEANUP_S, THREAD_POLL_S, Executor
+from dss.client.worker.executor import CLEANUP_S, Executor
 from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, Shutdown
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions

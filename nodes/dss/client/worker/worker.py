@@ -1,9 +1,7 @@
 """The asyncio `Worker` and `Task`: function calls that are sent through a queue."""
 
 import asyncio
-import logging
 import os
-import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import (
@@ -34,7 +32,6 @@ from dss.client.user_code import run_user_code
 from dss.client.worker.attempts import (
     abandoned_threads_block_exit,
     current_attempt,
-    stop_abandoned_subprocesses,
 )
 from dss.client.worker.base import RunOnClient, log_to_terminal
 from dss.client.worker.default_client import default_client
@@ -42,6 +39,7 @@ from dss.client.worker.lifespan import Lifespan, LifespanClients, LifespanWorker
 from dss.client.worker.lookups import worker_lookup
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
 from dss.client.worker.processes import Parent
+from dss.client.worker.program_exit import exit_now, supervise_exit
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask, SendBody
 from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
@@ -408,7 +406,7 @@ class Worker(LifespanWorker):
             async with connection() as self.client:
                 await self.run()
             if abandoned_threads_block_exit():  # only after a second signal
-                _exit_now()
+                exit_now()
 
         async def work_as_child(parent: Parent) -> None:
             async with connection() as self.client, self._in_process():
@@ -417,6 +415,7 @@ class Worker(LifespanWorker):
         log_to_terminal()
         if self._options.processes is None:
             asyncio.run(work())
+            supervise_exit()
             return
         with (
             self._exclusive_run(),
@@ -475,16 +474,3 @@ def _client_in_thread(connection: Connection) -> Iterator[RunOnClient]:
         client = wait_for(connection.__aenter__())
         stack.callback(lambda: wait_for(client.aclose()))
         yield lambda work: wait_for(work(client))
-
-
-def _exit_now() -> None:
-    """Exit the process without waiting for the threads of cancelled tasks.
-
-    They would otherwise keep running while their messages are redelivered to other workers.
-    """
-    logging.shutdown()
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(AttributeError, OSError, ValueError):  # absent or closed
-            stream.flush()
-    stop_abandoned_subprocesses()
-    os._exit(0)

@@ -8,6 +8,7 @@ never removed.
 import os
 import subprocess
 import threading
+from asyncio import CancelledError
 from concurrent.futures import Executor
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
@@ -58,6 +59,8 @@ _starting: Final[set[threading.Event]] = set()
 """An event for each call of `Process.start` in progress."""
 _pooled: Final[WeakKeyDictionary[BaseProcess, int]] = WeakKeyDictionary()
 """The pids of the processes that pools and managers have started."""
+stopped_at_exit: Final[set[int]] = set()
+"""The pids of commands that a worker's exit stops. Their threads must not go on to a next step."""
 
 
 def pooled_pids() -> set[int]:
@@ -110,6 +113,8 @@ def _wrap_popen() -> None:
         code = wait(process, *args, **options)
         if (task := observer.get()) is not None:
             task.after_wait(process.pid)
+        if process.pid in stopped_at_exit:
+            raise CancelledError
         return code
 
     @wraps(kill)

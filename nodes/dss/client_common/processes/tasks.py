@@ -77,6 +77,8 @@ class Subprocesses:
         self.before_kill = before_kill
         self.may_exist = False
         """False if the task has started no process, so that a stop is unnecessary."""
+        self.has_new = False
+        """True if the task has started a process since the last stop began."""
         self.is_shutdown = False
         """True if all tasks are being stopped, so that nothing is spared for their sake."""
         self._code = code
@@ -119,9 +121,15 @@ class Subprocesses:
         """Stop the processes, and wait until they have ended. Thread-safe."""
         self._was_stopped = True
         with self._stopping:
+            self.has_new = False
             tree = ProcessTree(self._roots)
             tree.terminated = self._terminated
             tree.stop(grace_s)
+
+    @property
+    def has_stopped_any(self) -> bool:
+        """True if a stop has signalled a process."""
+        return bool(self._terminated)
 
     def thread_children(self) -> dict[int, float]:
         """Return the pids of the children of the task's threads, each with its thread's time."""
@@ -135,7 +143,7 @@ class Subprocesses:
     # --- the task's calls of the standard library -------------------------------------------
 
     def marking(self) -> AbstractContextManager[None]:
-        self.may_exist = True
+        self.may_exist = self.has_new = True
         self._mark = self._mark or new_mark()
         return marking(self._mark)
 
@@ -146,7 +154,7 @@ class Subprocesses:
     def on_start(self, pid: int, *, is_pooled: bool) -> None:
         if (origin := self._code.origin()) is None:
             return
-        self.may_exist = True
+        self.may_exist = self.has_new = True
         if is_pooled:
             self._pooled.add(pid)
         else:

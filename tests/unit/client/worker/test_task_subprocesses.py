@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from subprocess import PIPE, Popen
 
 import pytest
@@ -96,6 +96,50 @@ def test_shared_thread_has_started_another_tasks_process__it_is_spared(is_wrappe
 
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
         run(scenario())
+
+
+def test_cancellation_finds_no_process__the_task_keeps_its_success():
+    async def scenario():
+        attempt = new_attempt()
+        await asyncio.to_thread(attempt.tracked(lambda: Popen(["true"]).wait()))
+        attempt.is_cancelled = True
+        await attempt.stop_subprocesses()
+        try:
+            attempt.raise_if_interrupted()
+        except asyncio.CancelledError:
+            return "cancelled"
+        return "succeeded"
+
+    assert run(scenario()) == "succeeded"
+
+
+def test_thread_starts_commands_after_its_cancellation__only_a_long_one_is_stopped(monkeypatch):
+    def task():
+        is_cancelled.wait()
+        processes.append(Popen(["true"]))
+        processes[0].wait()
+        processes.append(stack.enter_context(Popen(["sleep", "600"])))
+        stack.callback(processes[1].kill)
+        processes[1].wait()
+
+    async def scenario():
+        attempt = new_attempt()
+        threading.Thread(target=attempt.tracked(quietly), args=(task,), daemon=True).start()
+        await until(lambda: attempt.has_threads)
+        stopping = asyncio.create_task(attempt.stop_threads())
+        await asyncio.sleep(0)
+        is_cancelled.set()
+        await asyncio.wait_for(stopping, 20)
+
+    def quietly(function):
+        with suppress(asyncio.CancelledError):
+            function()
+
+    monkeypatch.setattr(attempts, "LATE_SUBPROCESS_S", 0.5)
+    is_cancelled, processes = threading.Event(), []
+    with ExitStack() as stack:
+        run(scenario())
+        assert [process.returncode for process in processes] == [0, -signal.SIGTERM]
 
 
 @linux_only
