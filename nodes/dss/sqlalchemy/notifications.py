@@ -1,6 +1,6 @@
 """Wakes the relay after a commit. SQLAlchemy has no event between a commit and a checkin."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 from weakref import ref
@@ -27,12 +27,13 @@ def _commit_and_notify(reference: ref[Connection], limit: NotificationLimit) -> 
     if not limit.allows():
         return
     try:
-        _notify(connection)
-    except BaseException as error:
-        connection.invalidate()  # Its state is unknown.
-        # The application's transaction has committed, so it must not see a failure.
-        if not isinstance(error, Exception):
-            raise
+        # The application's transaction has committed, so it must not see a failure. The connection
+        # stays valid, or it would silently reconnect, without its session's settings and locks.
+        with suppress(Exception):
+            _notify(connection)
+    except BaseException:
+        connection.invalidate()  # The statement may still run.
+        raise
 
 
 def _notify(connection: Connection) -> None:
@@ -45,8 +46,10 @@ def _notify(connection: Connection) -> None:
     must_switch = connection.dialect.driver == "psycopg" and not dbapi.autocommit
     if must_switch:
         dbapi.autocommit = True
-    with closing(dbapi.cursor()) as cursor:
-        cursor.execute(NOTIFY)
-    dbapi.commit()
-    if must_switch:
-        dbapi.autocommit = False
+    try:
+        with closing(dbapi.cursor()) as cursor:
+            cursor.execute(NOTIFY)
+    finally:
+        dbapi.commit()  # After a failure, this rolls back.
+        if must_switch:
+            dbapi.autocommit = False

@@ -5,7 +5,7 @@ import logging
 import re
 import sqlite3
 import time
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from uuid import uuid4
 
 import pytest
@@ -23,6 +23,7 @@ from outbox_lab import (
     query,
     running,
 )
+from sqlalchemy.util import greenlet_spawn
 
 from dss.client import Invalid, TaskFailed, TaskGone, Unavailable, Worker, connect
 from dss.client.queues import task_lookups
@@ -686,6 +687,33 @@ def test_notification__leaves_the_connection_transactional(play):
                 await site.sender.send(session, site.echo, "rolled back")
                 raise Abort
         assert site.states() == ["pending"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", DRIVERS[:4])
+@pytest.mark.parametrize("is_lost", [False, True], ids=["refused", "connection lost"])
+def test_notification_fails__the_application_never_continues_in_another_session(
+    play, monkeypatch, is_lost
+):
+    failure = "SELECT pg_terminate_backend(pg_backend_pid())" if is_lost else "SELECT 1 / 0"
+    monkeypatch.setattr("dss.sqlalchemy.notifications.NOTIFY", failure)
+
+    def use(site):
+        engine = getattr(site.sender.engine, "sync_engine", site.sender.engine)
+        with engine.connect() as connection:
+            connection.exec_driver_sql("SET search_path = acme")
+            site.sender.outbox.send(connection, site.echo, "committed")
+            connection.commit()
+            with pytest.raises(sa.exc.DBAPIError) if is_lost else nullcontext():
+                assert connection.exec_driver_sql("SHOW search_path").scalar() == "acme"
+                site.sender.outbox.send(connection, site.echo, "rolled back")
+        with engine.begin() as connection:  # This one goes back to the pool after the failure.
+            site.sender.outbox.send(connection, site.echo, "committed")
+
+    async def scenario(site):
+        await greenlet_spawn(use, site)
+        assert site.states() == ["pending"] * 2
 
     play(scenario)
 
