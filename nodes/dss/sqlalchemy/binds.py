@@ -2,6 +2,7 @@
 
 import inspect
 import os
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -19,8 +20,9 @@ _ADDRESS: Final = (
     "host", "hostaddr", "port", "unix_socket", "unix_sock", "database", "dsn", "conninfo",
     "service", "read_default_file", "read_default_group",
 )  # fmt: skip
-_SEARCH_PATH: Final = ("user", "options", "server_settings")
-"""The arguments that can give a connection to PostgreSQL another default search_path."""
+_SETTINGS: Final = ("options", "server_settings")
+_SELECTS_SCHEMA: Final = re.compile("search.path|role|authorization", re.IGNORECASE)
+"""Matches the settings that can give a connection to PostgreSQL another default search_path."""
 _DEFAULT_PORTS: Final = {"postgresql": "5432", "mysql": "3306"}
 
 _targets: Final = WeakKeyDictionary[Pool, object]()
@@ -91,7 +93,10 @@ def _read_target(engine: Engine) -> object:
     positional = [argument for argument in variables["cargs_tup"] if argument]
     if dialect == "sqlite":
         return dialect, [os.path.realpath(path) for path in positional]
-    names = _ADDRESS + _SEARCH_PATH if dialect == "postgresql" else _ADDRESS
     arguments = {_SYNONYMS.get(name, name): value for name, value in variables["cparams"].items()}
+    names = [*_ADDRESS]
+    if dialect == "postgresql":  # A user can have a default search_path too.
+        names.append("user")
+        names += [name for name in _SETTINGS if _SELECTS_SCHEMA.search(str(arguments.get(name)))]
     target = {name: str(arguments[name]) for name in names if arguments.get(name)}
     return dialect, positional, {"port": _DEFAULT_PORTS.get(dialect)} | target

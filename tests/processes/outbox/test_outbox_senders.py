@@ -7,6 +7,7 @@ import pytest
 import sqlalchemy as sa
 from outbox_lab import create_tables, query, table
 from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from dss.client import Invalid, Worker
@@ -124,6 +125,15 @@ def test_engine_may_reach_another_table__it_is_refused_unless_it_is_declared(url
         sender(engine, other_engines=[other])(through=other)
     sender(engine)(through=engine_of(parsed.set(drivername="postgresql+psycopg2", port=5432)))
     assert count(url, "public") == len(doubtful) + 1
+
+
+def test_engine_has_options_that_select_no_schema__it_needs_no_declaration(url):
+    create_tables(url)
+    relayed = create_async_engine(
+        url.replace("psycopg", "asyncpg"), connect_args={"server_settings": {"jit": "off"}}
+    )
+    sender(relayed)(through=engine_of(url, connect_args={"options": "-cstatement_timeout=60s"}))
+    assert count(url, "public") == 1
 
 
 def test_mysql_settings_name_two_databases__a_send_needs_the_setting(new_database):
