@@ -58,3 +58,29 @@ def test_relays_with_different_full_queues__send_each_queues_rows_in_order(
     assert sorted(sent.items(), key=lambda item: item[1]) == sorted(
         written, key=lambda item: item[1]
     )
+
+
+@pytest.mark.parametrize("queues", ["ab", "ba"])
+def test_several_queues_have_long_backlogs__the_lag_is_that_of_the_oldest_row(
+    tmp_path, monkeypatch, queues
+):
+    monkeypatch.setattr(table, "COUNT_ROWS_MAX", 3)
+    monkeypatch.setattr(table, "BATCH_ROWS", 2)
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool)
+    worker, rows = Worker(), outbox_table(sa.MetaData())
+    outbox, task = Outbox(worker, engine, rows), worker.task("ship")(print)
+    rows.create(engine)
+    with engine.begin() as connection:
+        for queue in queues:
+            outbox.send_many(connection, [task.with_options(queue=queue).prepare()] * 4)
+        connection.execute(rows.update().values(created_ms=rows.c.seq))
+
+    async def main():
+        shared = table.Table(Connection(outbox._database()))
+        try:
+            await shared.park(queues)
+            return await shared.backlog()
+        finally:
+            await shared.connection.close()
+
+    assert run(main()).oldest_ms == 1

@@ -186,15 +186,18 @@ class Table:
         [firsts] = await self._select(f"SELECT {probes}", *ranges)
         return [queue for queue, seq in zip(queues, firsts, strict=True) if seq is not None]
 
-    async def parked_queues(self, count: int) -> set[str]:
-        """Return about `count` of the queues that have parked rows, or all if there are fewer."""
-        queues: set[str] = set()
-        sql = f"SELECT queue, due_ms {_IN_RANGE} LIMIT {BATCH_ROWS}"
+    async def parked_queues(self, count: int) -> dict[str, int]:
+        """Return about `count` of the queues that have parked rows, or all if there are fewer.
+
+        Each has the `created_ms` of its first row.
+        """
+        queues: dict[str, int] = {}
+        sql = f"SELECT queue, created_ms, due_ms {_IN_RANGE} LIMIT {BATCH_ROWS}"
         low_ms = _DUE_MS_MIN
         while len(queues) < count and (found := await self._select(sql, low_ms, -1)):
-            queues.update(queue for queue, _ in found)
-            _, last_ms = found[-1]
-            low_ms = last_ms + 1  # This skips the other rows of the last queue.
+            for queue, created_ms, due_ms in found:
+                queues.setdefault(queue, created_ms)
+                low_ms = due_ms + 1  # This skips the other rows of the last queue.
         return queues
 
     async def load(self, candidates: Sequence[Candidate]) -> list[Row]:
@@ -256,6 +259,10 @@ class Table:
             f"FROM ({samples}) samples",
             *chain.from_iterable(ranges),
         )
+        if rows >= COUNT_ROWS_MAX and oldest_ms is not None:
+            # The sample may have missed the queue that has waited longest.
+            parked = await self.parked_queues(COUNT_ROWS_MAX)
+            oldest_ms = min([oldest_ms, *parked.values()])
         return Backlog(rows, refused, oldest_ms)
 
     async def first_errors(self, count: int) -> list[str]:
