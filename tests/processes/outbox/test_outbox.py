@@ -339,6 +339,31 @@ def test_full_queue__keeps_its_order_and_delays_no_other(play, cluster, caplog, 
     play(scenario)
 
 
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+def test_slow_database_with_parked_rows__all_queues_make_progress(play, monkeypatch):
+    """Four statements take longer than the time for which a row is sent after its read."""
+    monkeypatch.setattr(relay, "SEND_S", 1.0)
+    monkeypatch.setattr("dss.client.worker.outbox.reader.DISCOVERY_S", 0)
+    execute = Connection.execute
+
+    async def slowly(self, *args):
+        await asyncio.sleep(0.26)
+        return await execute(self, *args)
+
+    async def scenario(site):
+        queue, task = await site.other_queue()
+        await site.commit(task, "parked")
+        await site.sender.outbox._table_for(site.client).park([queue.name])
+        await site.commit(task, "behind it")
+        await site.commit(site.echo, "not parked")
+        monkeypatch.setattr(Connection, "execute", slowly)
+        async with running(site.worker):
+            await until(lambda: site.states() == ["sent"] * 3, 30)
+        assert values_of(await receive_all(queue, 2)) == ["parked", "behind it"]
+
+    play(scenario)
+
+
 def test_cancel__wins_against_a_relay_that_has_read_the_row(play, monkeypatch):
     due = Reader.due
 

@@ -41,14 +41,17 @@ def test_relays_with_different_full_queues__send_each_queues_rows_in_order(
 
     async def main():
         relays = [reader.Reader(shared) for _ in range(3)]
+        has_parked = False
         for _ in range(25):
             queues = rng.choices(QUEUES, k=rng.randrange(12))
             with engine.begin() as connection:
                 calls = [task.with_options(queue=queue).prepare() for queue in queues]
                 written.extend(zip(outbox.send_many(connection, calls), queues, strict=True))
             # They share a connection, so their statements alternate.
-            await asyncio.gather(*[step(relay, rng.sample(QUEUES, 4)) for relay in relays])
-        assert await shared.parked_queues(1)
+            for _ in range(2):
+                await asyncio.gather(*[step(relay, rng.sample(QUEUES, 4)) for relay in relays])
+            has_parked |= bool(await shared.parked_queues(1))
+        assert has_parked
         successor = reader.Reader(shared)
         while await step(successor, ()):
             pass

@@ -259,8 +259,8 @@ class Relay:
         if len(excluded) > QUEUES_MAX:
             return False
         started_s = clock_s()
-        deadline_s = started_s + SEND_S
         due = await self._reader.due(excluded)
+        deadline_s = self._reader.selected_s + SEND_S
         if 0 < len(due) < BATCH_ROWS:
             self._read_at_s = started_s + GATHER_S
         by_queue: dict[str, list[Row]] = {}
