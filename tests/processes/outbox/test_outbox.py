@@ -496,19 +496,22 @@ def test_connect_event__also_sets_up_the_outboxs_connections(play):
     play(scenario)
 
 
-@pytest.mark.parametrize("driver", ["postgresql+psycopg"])
-def test_connect_event_leads_to_another_table__the_relay_warns(play, caplog):
+@pytest.mark.parametrize("driver", ["postgresql+psycopg", "mysql+pymysql"])
+def test_connect_event_leads_to_another_table__the_relay_needs_the_setting(play, driver):
+    """That table is empty, but a sender of 0.4.0 may still write to it."""
+    schema = f"shop{uuid4().hex}"
+    is_mysql = driver.startswith("mysql")
+
     async def scenario(site):
-        query(site.url, "CREATE SCHEMA shop; CREATE TABLE shop.dss_outbox (LIKE dss_outbox)")
+        query(site.url, f"CREATE SCHEMA {schema}")
+        query(site.url, f"CREATE TABLE {schema}.dss_outbox (LIKE dss_outbox)")
 
         @sa.event.listens_for(site.sender.engine, "connect")
         def use_schema(connection, _):
-            connection.execute("SET search_path = shop")
+            connection.cursor().execute(f"{'USE' if is_mysql else 'SET search_path ='} {schema}")
 
-        await site.commit(site.echo, 1)
-        await run_until_empty(site.worker)
-        assert site.ran == [1]
-        assert "finds that of shop, whose rows are not relayed" in caplog.text
+        with pytest.raises(Unavailable, match=f"finds that of '{schema}'.*pass schema="):
+            await run_until_empty(site.worker)
 
     play(scenario)
 

@@ -97,6 +97,37 @@ def test_connect_event_hides_the_schema__a_send_needs_the_setting(url, is_first)
     assert count(url, "shop") == 1
 
 
+@pytest.mark.parametrize(
+    ("driver", "is_oracle"),
+    [("postgresql+psycopg", False), ("mysql+pymysql", False), ("mysql+pymysql", True)],
+)
+def test_hook_leads_to_another_table_with_rows__a_send_needs_the_setting(
+    new_database, driver, is_oracle
+):
+    """0.4.0 has used the hook's table, so the default one would strand its rows."""
+    url = new_database(driver, is_oracle)
+    create_tables(url)
+    if driver.startswith("mysql"):
+        other = new_database(driver, is_oracle)
+        create_tables(other)
+        schema = sa.make_url(other).database
+        switch = f"USE {schema}"
+    else:
+        schema, switch = "shop", "SET search_path = shop"
+        add_copy(url, schema)
+    engine = engine_of(url)
+
+    @sa.event.listens_for(engine, "connect")
+    def use_schema(connection, _):
+        connection.cursor().execute(switch)
+        connection.commit()
+
+    sender(engine, schema=schema)()
+    with pytest.raises(Invalid, match=f"finds that of '{schema}'.*pass schema="):
+        sender(engine)()
+    assert not query(url, "SELECT id FROM dss_outbox")
+
+
 def test_table_has_moved__only_one_send_fails(url):
     create_tables(url)
     send = sender(engine_of(url))
@@ -146,6 +177,25 @@ def test_mysql_settings_name_two_databases__a_send_needs_the_setting(new_databas
         sender(engine)()
     sender(engine, schema=name)()
     assert len(query(used, "SELECT id FROM dss_outbox")) == 1
+
+
+@pytest.mark.parametrize("is_oracle", [False, True])
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_first_send_in_a_mysql_tenant__does_not_fix_the_transactions_snapshot(
+    new_database, is_oracle, has_copy
+):
+    url, tenant = (new_database("mysql+pymysql", is_oracle) for _ in range(2))
+    for database in (url, tenant):
+        create_tables(database)
+    if not has_copy:
+        query(tenant, "DROP TABLE dss_outbox")
+    engine, worker = engine_of(url), Worker()
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"USE {sa.make_url(tenant).database}")
+        Outbox(worker, engine, table).send(connection, worker.task("ship")(print))
+        query(tenant, "INSERT INTO orders VALUES ('later')")
+        assert connection.exec_driver_sql("SELECT id FROM orders").all() == [("later",)]
+    assert len(query(url, "SELECT id FROM dss_outbox")) == 1
 
 
 def test_slow_commits__senders_wait_for_no_lock_and_their_notifications_for_no_standby():

@@ -92,7 +92,8 @@ class OutboxBase:
         """Execute a statement on the caller's connection, for the table that the relays read."""
         found = self._found_schema
         if found is None or found.source != database.source:
-            found = self._found_schema = _Schema(database.source, find_schema(database, execute))
+            name = find_schema(database, execute, "application")
+            found = self._found_schema = _Schema(database.source, name)
         try:
             return execute(database.render(sql, found.name), parameters)
         except Exception:

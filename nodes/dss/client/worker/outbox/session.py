@@ -6,7 +6,6 @@ transaction at a time, and has no subscription. Behind a pooler, it keeps no pre
 """
 
 import asyncio
-import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -44,8 +43,6 @@ _POSTGRESQL_SETTINGS: Final = {
 _BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
 _MYSQL_ISOLATION: Final = "TRANSACTION ISOLATION LEVEL REPEATABLE READ"
 """An inherited level might read uncommitted rows."""
-
-_log = logging.getLogger("dss.worker")
 
 
 def _set_config(is_local: bool) -> str:
@@ -112,10 +109,8 @@ class Session:
         self._schema = find_schema(
             self._database,
             lambda *query: self._execute(*query).rows,
-            is_behind_pooler=bool(self._library) and not self._is_exclusive,
+            "new" if self._is_exclusive else "pooled",
         )
-        if self._is_exclusive and dialect == "postgresql" and self._database.schema is None:
-            self._check_search_path()
 
     def _is_direct(self) -> bool:
         """Return False behind a pooler such as PgBouncer, which reports a process id of its own."""
@@ -124,20 +119,6 @@ class Session:
         if self._library == "asyncpg":
             return bool(self._execute(sql, ()).rows[0][0] == driver.get_server_pid())
         return bool(self._link.execute(sql, ()).rows[0][0] == driver.info.backend_pid)
-
-    def _check_search_path(self) -> None:
-        """Warn if a hook of the application leads new connections to another table."""
-        sql = self._database.render(
-            "SELECT relnamespace::regnamespace::text FROM pg_class "
-            "WHERE oid = to_regclass(quote_ident(?)) "
-            "AND relnamespace <> to_regnamespace(quote_ident(?))"
-        )
-        for (other,) in self._link.execute(sql, [self._database.table, self._schema]).rows:
-            _log.warning(
-                "the outbox uses the table %s of the schema %s, but a new connection finds that of "
-                "%s, whose rows are not relayed. To choose one, %s",
-                self._database.table, self._schema, other, self._database.schema_setting,
-            )  # fmt: skip
 
     async def execute(self, sql: str, parameters: Sequence[Any]) -> Response:
         """Execute a statement in the form that `Database.render` takes."""
