@@ -5,7 +5,7 @@ import logging
 import re
 import sqlite3
 import time
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from uuid import uuid4
 
 import pytest
@@ -23,6 +23,7 @@ from outbox_lab import (
     query,
     running,
 )
+from sqlalchemy.util import greenlet_spawn
 
 from dss.client import Invalid, TaskFailed, TaskGone, Unavailable, Worker, connect
 from dss.client.queues import task_lookups
@@ -338,6 +339,31 @@ def test_full_queue__keeps_its_order_and_delays_no_other(play, cluster, caplog, 
     play(scenario)
 
 
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+def test_slow_database_with_parked_rows__all_queues_make_progress(play, monkeypatch):
+    """Four statements take longer than the time for which a row is sent after its read."""
+    monkeypatch.setattr(relay, "SEND_S", 1.0)
+    monkeypatch.setattr("dss.client.worker.outbox.reader.DISCOVERY_S", 0)
+    execute = Connection.execute
+
+    async def slowly(self, *args):
+        await asyncio.sleep(0.26)
+        return await execute(self, *args)
+
+    async def scenario(site):
+        queue, task = await site.other_queue()
+        await site.commit(task, "parked")
+        await site.sender.outbox._table_for(site.client).park([queue.name])
+        await site.commit(task, "behind it")
+        await site.commit(site.echo, "not parked")
+        monkeypatch.setattr(Connection, "execute", slowly)
+        async with running(site.worker):
+            await until(lambda: site.states() == ["sent"] * 3, 30)
+        assert values_of(await receive_all(queue, 2)) == ["parked", "behind it"]
+
+    play(scenario)
+
+
 def test_cancel__wins_against_a_relay_that_has_read_the_row(play, monkeypatch):
     due = Reader.due
 
@@ -470,19 +496,22 @@ def test_connect_event__also_sets_up_the_outboxs_connections(play):
     play(scenario)
 
 
-@pytest.mark.parametrize("driver", ["postgresql+psycopg"])
-def test_connect_event_leads_to_another_table__the_relay_warns(play, caplog):
+@pytest.mark.parametrize("driver", ["postgresql+psycopg", "mysql+pymysql"])
+def test_connect_event_leads_to_another_table__the_relay_needs_the_setting(play, driver):
+    """That table is empty, but a sender of 0.4.0 may still write to it."""
+    schema = f"shop{uuid4().hex}"
+    is_mysql = driver.startswith("mysql")
+
     async def scenario(site):
-        query(site.url, "CREATE SCHEMA shop; CREATE TABLE shop.dss_outbox (LIKE dss_outbox)")
+        query(site.url, f"CREATE SCHEMA {schema}")
+        query(site.url, f"CREATE TABLE {schema}.dss_outbox (LIKE dss_outbox)")
 
         @sa.event.listens_for(site.sender.engine, "connect")
         def use_schema(connection, _):
-            connection.execute("SET search_path = shop")
+            connection.cursor().execute(f"{'USE' if is_mysql else 'SET search_path ='} {schema}")
 
-        await site.commit(site.echo, 1)
-        await run_until_empty(site.worker)
-        assert site.ran == [1]
-        assert "finds that of shop, whose rows are not relayed" in caplog.text
+        with pytest.raises(Unavailable, match=f"finds that of '{schema}'.*pass schema="):
+            await run_until_empty(site.worker)
 
     play(scenario)
 
@@ -686,6 +715,33 @@ def test_notification__leaves_the_connection_transactional(play):
                 await site.sender.send(session, site.echo, "rolled back")
                 raise Abort
         assert site.states() == ["pending"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", DRIVERS[:4])
+@pytest.mark.parametrize("is_lost", [False, True], ids=["refused", "connection lost"])
+def test_notification_fails__the_application_never_continues_in_another_session(
+    play, monkeypatch, is_lost
+):
+    failure = "SELECT pg_terminate_backend(pg_backend_pid())" if is_lost else "SELECT 1 / 0"
+    monkeypatch.setattr("dss.sqlalchemy.notifications.NOTIFY", failure)
+
+    def use(site):
+        engine = getattr(site.sender.engine, "sync_engine", site.sender.engine)
+        with engine.connect() as connection:
+            connection.exec_driver_sql("SET search_path = acme")
+            site.sender.outbox.send(connection, site.echo, "committed")
+            connection.commit()
+            with pytest.raises(sa.exc.DBAPIError) if is_lost else nullcontext():
+                assert connection.exec_driver_sql("SHOW search_path").scalar() == "acme"
+                site.sender.outbox.send(connection, site.echo, "rolled back")
+        with engine.begin() as connection:  # This one goes back to the pool after the failure.
+            site.sender.outbox.send(connection, site.echo, "committed")
+
+    async def scenario(site):
+        await greenlet_spawn(use, site)
+        assert site.states() == ["pending"] * 2
 
     play(scenario)
 
