@@ -4,6 +4,7 @@ Python waits for every call of an executor before it exits. Such a call belongs 
 stopping a task has spared it.
 """
 
+import atexit
 import logging
 import os
 import signal
@@ -11,7 +12,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import Final, NoReturn
 
 from dss.client.worker.attempts import SHUTDOWN_GRACE_S, Attempt, stop_abandoned_subprocesses
@@ -49,12 +50,16 @@ def exit_now() -> NoReturn:
 def _on_exit() -> None:
     if _blocking_threads():
         is_urgent = threading.Event()
+        # A stop ends the blocking threads early, and must then still reach all its processes.
+        stopping = threading.Lock()
+        atexit.register(stopping.acquire)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: is_urgent.set())
-        threading.Thread(target=_end_wait, args=(is_urgent,), name="dss-exit", daemon=True).start()
+        end_wait = partial(_end_wait, is_urgent, stopping)
+        threading.Thread(target=end_wait, name="dss-exit", daemon=True).start()
 
 
-def _end_wait(is_urgent: threading.Event) -> None:
+def _end_wait(is_urgent: threading.Event, stopping: threading.Lock) -> None:
     is_urgent.wait(WAIT_S)
     # Unless the grace period is over, the calls of finished tasks may complete.
     if _blocking_threads() and not (Attempt.any_was_cut_off or is_urgent.is_set()):
@@ -62,7 +67,8 @@ def _end_wait(is_urgent: threading.Event) -> None:
         _log.warning("waiting for the threads %.200s; signal again to exit", names)
         is_urgent.wait()
     if _blocking_threads():
-        _stop_calls()
+        with stopping:
+            _stop_calls()
         time.sleep(WAIT_S)  # A normal exit also settles the messages, and runs `atexit` handlers.
     if _blocking_threads():
         exit_now()
