@@ -1,6 +1,7 @@
 """Reports how an attempt has ended: to the log, to the heartbeats, and to the message's queue."""
 
 import logging
+from asyncio import CancelledError
 from typing import assert_never
 
 from dss.base.heartbeats import Outcome
@@ -79,11 +80,13 @@ class Settler:
 
     def _nack(self, message: Message, retry: Retried) -> Request:
         is_requested = is_retry_request(retry.error)
+        # Logging a traceback for each task would delay a shutdown. The task's status has it.
+        is_cut_off = self._shutdown.is_grace_over and isinstance(retry.error, CancelledError)
         log_task(
             _log, logging.INFO if is_requested else logging.WARNING, label_of(self._queue, message),
             "%s failed, attempt %d of %d, retry in %.1f s: %s",
             message.tries, retry.attempts, retry.delay_s, retry.reason,
-            error=None if is_requested else retry.error,
+            error=None if is_requested or is_cut_off else retry.error,
         )  # fmt: skip
         for listener in failure_listeners:
             listener(Failure(self._queue, message.id, retry.reason, retry.error, is_final=False))

@@ -31,6 +31,9 @@ in the kernel, or belong to another user.
 """
 POLL_S: Final = 0.05
 """How often a stop checks which processes are left."""
+_POLLS_PER_S: Final = 400
+_POLL_S_MAX: Final = 0.25
+"""Concurrent stops slow down to share that many polls, but not beyond this interval."""
 
 _FREEZES_MAX: Final = 10
 """How often a stop looks for new processes before SIGTERM. Those that it misses get SIGKILL."""
@@ -54,6 +57,10 @@ def collect_children() -> dict[int, int]:
         while (exited := waitpid(-1, os.WNOHANG))[0]:
             codes[exited[0]] = os.waitstatus_to_exitcode(exited[1])
     return codes
+
+
+def _pause() -> None:
+    time.sleep(min(max(POLL_S, len(_stopping) / _POLLS_PER_S), _POLL_S_MAX))
 
 
 class ProcessTree:
@@ -128,7 +135,7 @@ class ProcessTree:
         self,
         grace_s: float = GRACE_S,
         *,
-        pause: Callable[[], object] = lambda: time.sleep(POLL_S),
+        pause: Callable[[], object] = _pause,
         is_urgent: Callable[[], bool] = lambda: False,
         killed_s: float = KILLED_S,
     ) -> None:
