@@ -33,7 +33,7 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _UUID_CHARS: Final = 36
 _PUNCTUATION: Final = "\"'`()[]{}<>,;."
 """What may surround a pasted id or address."""
-_CODE_ESCAPE: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\x[0-9a-fA-F]{2}")
+_CODE_ESCAPE: Final = re.compile(r"(\\(?:u[0-9a-fA-F]{4}(?:\\u[0-9a-fA-F]{4})*|x[0-9a-fA-F]{2}))")
 _SEPARATOR: Final = r"[\W_]{0,24}"
 _MATCH_CHARS_MAX: Final = 4_096
 """The length of the longest phrase that a search can have, with the longest separators."""
@@ -56,11 +56,14 @@ def unescaped(text: str) -> str:
     text = text.replace("\\\\", " ")  # A backslash itself only separates words.
     for letter in "bfnrt":
         text = text.replace(f"\\{letter}", " ")
-    return _CODE_ESCAPE.sub(_character, text)
+    # A text repeats few escapes, and a call for each occurrence would block the event loop.
+    parts = _CODE_ESCAPE.split(text)
+    characters = {escape: _character(escape) for escape in set(parts[1::2])}
+    parts[1::2] = map(characters.__getitem__, parts[1::2])
+    return "".join(parts)
 
 
-def _character(escape: re.Match[str]) -> str:
-    text = escape[0]
+def _character(text: str) -> str:
     if text[1] == "u":
         return bytes.fromhex(text.replace("\\u", "")).decode("utf-16-be", errors="replace")
     return chr(int(text[2:], 16))
