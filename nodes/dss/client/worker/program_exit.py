@@ -11,13 +11,14 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache, partial
 from typing import Final, NoReturn
 
 from dss.client.worker.attempts import SHUTDOWN_GRACE_S, Attempt, stop_abandoned_subprocesses
 from dss.client_common.processes.starts import pooled_pids, stopped_at_exit
-from dss.client_common.processes.table import children_of
+from dss.client_common.processes.table import Process, Table, children_of
 from dss.client_common.processes.trees import ProcessTree
 
 WAIT_S: Final = 1.0
@@ -94,4 +95,11 @@ def _stop_calls() -> None:
         *(children_of(os.getpid(), thread.native_id or 0) for thread in _blocking_threads())
     )
     stopped_at_exit.update(pids)
-    ProcessTree(lambda table: filter(None, map(table.by_pid.get, pids))).stop(SHUTDOWN_GRACE_S)
+
+    def roots(table: Table) -> Iterator[Process]:
+        for process in filter(None, map(table.by_pid.get, pids)):
+            # A pool's worker may have ended long ago, and another program may have its pid now.
+            if table.parents[table.lineage(process)[-1]] == os.getpid():
+                yield process
+
+    ProcessTree(roots).stop(SHUTDOWN_GRACE_S)
