@@ -454,3 +454,16 @@ DISK_RESERVE_BYTES: Final = 128 * MIB
 must still be able to write to the log. The reserve is in addition to the space for rewriting all
 snapshots. A replica that catches up leaves the reserve free too.
 """
+
+# --- workflows ---
+
+RUN_STEPS_MAX: Final = 10_000
+"""The steps of one run. A worker reads all of them each time that the run resumes."""
+RUN_SIGNALS_MAX: Final = 10_000
+"""The signals that one run accepts. Each step consumes at most one."""
+GATHER_CHILDREN_MAX: Final = 100_000
+"""The children of one `gather`. Its worker holds all their results in memory."""
+RUN_BYTES_MAX: Final = 256 * MIB
+"""The values, signals, children's arguments and children's results of one run, as stored."""
+STEP_NAME_CHARS_MAX: Final = 200
+"""The name of a step or a signal. A run's status lists these names."""
