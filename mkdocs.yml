@@ -122,6 +122,7 @@ nav:
       - internals/cache-protocol.md
       - internals/disk-format.md
       - internals/tasks.md
+      - internals/workflows.md
       - internals/releases.md
       - internals/decisions.md
       - internals/testing.md

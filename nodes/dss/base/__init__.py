@@ -8,6 +8,7 @@ What clients and nodes must agree on, which includes every limit that the manual
 * `levels.py`: the feature levels.
 * `sizes.py`: parses sizes such as `64MiB`.
 * `task_ids.py` and `task_states.py`: the id, the headers and the states of a task.
+* `journals.py`: the entries of a workflow run's journal.
 * `bearer.py`, `client_identity.py`, `installation.py`: the HTTP headers that identify each side.
 * `compact_encoding.py`, `heartbeats.py`, `overload.py`: parts of the stream protocol.
 * `large_references.py`: the reference to a value that is stored in chunks.

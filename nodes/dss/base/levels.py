@@ -87,9 +87,12 @@ BACKUP_MARKS_LEVEL: Final = 8
 """The lowest feature level at which a backup can mark a partition (core/queues/marks.py)."""
 TASK_RECORDS_LEVEL: Final = 8
 """The lowest feature level at which a partition indexes task ids, and keeps ended records."""
+WORKFLOWS_LEVEL: Final = 8
+"""The lowest feature level at which a partition stores the journals of runs."""
 
 LEVELS: Final[dict[int, str]] = {
     8: "locks: an acquire without an `owner` is not re-entrant; queues: a backup keeps the work "
-    "that moves between partitions while it runs; tasks: ids, results and at-most-once leases",
+    "that moves between partitions while it runs; "
+    "tasks: ids, results, at-most-once leases and workflows",
 }
 """The features that each level adds. Every level above SERVED_LEVEL_MIN must have an entry."""

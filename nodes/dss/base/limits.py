@@ -463,6 +463,10 @@ RUN_SIGNALS_MAX: Final = 10_000
 """The signals that one run accepts. Each step consumes at most one."""
 GATHER_CHILDREN_MAX: Final = 100_000
 """The children of one `gather`. Its worker holds all their results in memory."""
+RUN_CHILDREN_MAX: Final = 1_000_000
+"""The children of all gathers of one run. Its partition keeps two bytes for each."""
+GATHER_QUEUES_MAX: Final = 100
+"""The queues of one gather's children, so that one byte can name a child's queue."""
 RUN_BYTES_MAX: Final = 256 * MIB
 """The values, signals, children's arguments and children's results of one run, as stored."""
 STEP_NAME_CHARS_MAX: Final = 200

@@ -26,11 +26,14 @@ OUTBOX_ORIGIN: Final = "7"
 NAME_CHARS_MAX: Final = 256
 """A longer name is replaced with its start and a digest."""
 
-type Framework = Literal["worker", "django", "celery", "dramatiq"]
+type Framework = Literal["worker", "workflow", "django", "celery", "dramatiq"]
+WORKFLOW: Final = "workflow"
+"""The framework of a run, which is a `Worker` task with a journal."""
 
 _OWN_ID: Final = re.compile("[0-9a-f]{32}")
 _KIND: Final = re.compile(
-    rf"(worker|django|celery|dramatiq) ([0-9]{{1,12}}) (.{{1,{NAME_CHARS_MAX}}})", re.DOTALL
+    rf"(worker|workflow|django|celery|dramatiq) ([0-9]{{1,12}}) (.{{1,{NAME_CHARS_MAX}}})",
+    re.DOTALL,
 )
 
 

@@ -62,6 +62,7 @@ DELIVERY = {"id": "0-1", "deliveries": 1}
 RESULTS = "cache.read on dss/results/, which no scope here has"
 TASK = {"id": "0-1", "by": "message"}
 RECEIPT = {"receipt": "0-1-1"}
+SIGNAL = {"id": "a", "signal": "b"}
 BATCH = ["own/first", NAME]
 ON_ANY_NAME = (
     "POST /v1/locks/{name}/release", "POST /v1/locks/{name}/cancel",
@@ -128,6 +129,9 @@ ROUTES = {
     "POST /v1/queues/{name}/purge": ("queue.manage", None),
     "GET /v1/queues:workers?queue=NAME": ("queue.describe", None),
     **{f"GET /v1/queues:{one}?queue=NAME": ("queue.peek", None) for one in ("running", "finished")},
+    "POST /v1/queues/{name}/runs/signal": ("queue.send", SIGNAL),
+    "POST /v1/queues/{name}/runs/read": ("queue.receive", RECEIPT),
+    "POST /v1/queues/{name}/runs/record": ("queue.receive", RECEIPT | {"writes": 0}),
     "POST /v1/queues/{name}/heartbeat": ("queue.receive", HEARTBEAT),
     "POST /v1/queues/{name}/interrupt": ("queue.manage", DELIVERY),
     "GET /v1/queues/{name}/tasks/status?id=0-1&by=message": ("queue.describe", None),
@@ -196,6 +200,9 @@ STREAMS = {
         *((op, "queue.receive", QUEUE | RECEIPT) for op in SETTLEMENTS),
         ("pause", "queue.receive", QUEUE | {"duration_ms": 1}),
         ("queue.overrides", "queue.peek", QUEUE),
+        ("run.signal", "queue.send", QUEUE | SIGNAL),
+        ("run.read", "queue.receive", QUEUE | RECEIPT),
+        ("run.record", "queue.receive", QUEUE | RECEIPT | {"writes": 0}),
         ("key.stats", "queue.peek", QUEUE | {"key": "a"}),
         *((op, "queue.manage", QUEUE | {"key": "a"}) for op in ("key.change", "key.purge")),
         ("resume", "queue.manage", QUEUE),

@@ -54,7 +54,7 @@ def restore(args: argparse.Namespace) -> int:
     target = TargetQueue(connect.http_client(args), name, restore_id, args.wait)
     _check_empty(name, target.status(), args)
     large = LargeMessages(saved, name)
-    total, dead, history = _verify(saved, large, require_complete=args.require_complete)
+    total, dead, history, positions = _verify(saved, large, require_complete=args.require_complete)
     records = sum(1 for _ in _with_progress(saved.records(0), "task records verified"))
     status = target.create(saved.entry.settings)
     _check_empty(name, status, args)
@@ -75,7 +75,7 @@ def restore(args: argparse.Namespace) -> int:
             saved, large, target, status, settings.history_ms, args.again
         )
         records_added = (
-            _send_records(saved, target, status, total + history, args.again) if records else 0
+            _send_records(saved, target, status, positions, args.again) if records else 0
         )
     except CliError as error:
         advice = "To resume, run the command again" + (" without --again" if args.again else "")
@@ -130,15 +130,19 @@ def _check_dead_letter_limit(name: str, settings: QueueSettings, held: int, new:
 
 def _verify(
     saved: SavedQueue, large: LargeMessages, *, require_complete: bool
-) -> tuple[int, int, int]:
+) -> tuple[int, int, int, int]:
     """Read all that the restore needs.
 
-    Return the number of messages, how many of them are dead, and the length of the history.
+    Return the number of messages, how many of them are dead, the length of the history, and the
+    number of positions, which includes the journals of runs.
     """
-    total = dead = history = 0
+    total = dead = history = fragments = 0
     for one in _with_progress(saved, "messages verified"):
         if isinstance(one, SavedEntry):
             history += 1
+            continue
+        if one.item.fragment is not None:
+            fragments += 1
             continue
         total += 1
         dead += one.item.dead
@@ -157,7 +161,7 @@ def _verify(
             "dead letters, unless the cache still has their bodies",
             file=sys.stderr,
         )
-    return total, dead, history
+    return total, dead, history, total + history + fragments
 
 
 def _report_differences(name: str, saved: QueueSettings, live: QueueSettings) -> dict[str, object]:

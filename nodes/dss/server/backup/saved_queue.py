@@ -22,6 +22,7 @@ from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.payloads import Payloads
 from dss.server.core.queues.commands import (
     KeySettings,
+    Message,
     RestoredEntry,
     RestoredMessage,
     RestoredRecord,
@@ -41,6 +42,7 @@ from dss.server.core.queues.records import (
     with_dead_headers,
 )
 from dss.server.core.queues.unix_clock import UnixClock
+from dss.server.core.queues.workflows.restores import fragments_of
 from dss.server.core.restoring import loaded
 from dss.server.services.queues.admin.restore import SavedEntry, SavedMessage, SavedRecord
 from dss.server.storage.manifest import Part
@@ -134,7 +136,7 @@ class SavedQueue:
             overrides = map(fair.overrides.__getitem__, fair.overrides.configured)
             self.key_settings |= {one.name: one.settings for one in overrides}
         hashes = dict(queue.unique_ids.save())
-        read = self._reader(part, machine)
+        read, read_entry = self._reader(part, machine), self._reader(part, machine)
         # Dead letters keep their place among the messages, to which a redrive returns them.
         rows = merge(*(index.records() for index in queue.indexes), key=attrgetter("sequence"))
         for row in rows:
@@ -144,8 +146,19 @@ class SavedQueue:
                 _end_lost(row)
             if row.state == ENDED and self.entry.settings.history_ms is None:
                 continue
-            payload = read(row.sequence)
-            item = _item(row, payload, part.log_ms, next(positions), hashes.get(row.sequence))
+            item = _item(row, read(row.sequence), part.log_ms, 0, hashes.get(row.sequence))
+            run = None if row.state == ENDED else machine.workflows.runs.get(row.sequence)
+            if run is not None:
+                # These fields choose the partition, which must be that of the message.
+                message = Message(b"", key=item.message.key)
+                for fragment in fragments_of(run, read_entry):
+                    carrier = RestoredMessage(
+                        message, next(positions), moved_from=item.moved_from, fragment=fragment
+                    )
+                    yield SavedMessage(carrier, machine.partition, 0)
+                if run.wakes:  # Its worker must record the unfinished children again.
+                    item, row.visible_at_ms = replace(item, delay_ms=0), 0
+            item = replace(item, position=next(positions))
             aliases = islice(queue.tasks.merged.get(row.sequence, ()), BATCH_ITEMS_MAX)
             item = replace(item, aliases=tuple(aliases))
             if row.state == ENDED:

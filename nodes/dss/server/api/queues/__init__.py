@@ -12,6 +12,7 @@ The operations, each with its record and its handler:
 * task_life.py: a task's status, cancellation and rerun, and the history. task_status.py describes
   a task, and task_schemas.py has the other types.
 * task_results.py: a task's result, and who may read it.
+* runs.py: the journals and signals of workflows' runs.
 * tasks.py: promote, interrupt and heartbeat.
 * workers.py: list the workers and their tasks.
 * restore.py: restore a backup's messages.

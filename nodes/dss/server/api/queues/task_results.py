@@ -48,10 +48,14 @@ def _to_read(prefix: str, queue: str) -> Iterable[Requirement]:
     return (Requirement(CACHE_READ, fitting_key(f"{prefix}{queue}/")),)
 
 
+def to_read_results(queue: str) -> Iterable[Requirement]:
+    return _to_read(RESULTS_PREFIX, queue)
+
+
 class _OnResults(Permission, frozen=True):
     def for_path(self) -> Requirements:
         def requirements(path: Mapping[str, str]) -> Iterable[Requirement]:
-            return _to_read(RESULTS_PREFIX, path["name"])
+            return to_read_results(path["name"])
 
         return requirements
 
@@ -193,7 +197,7 @@ async def _serve(service: QueueService, route: Route, request: web.Request) -> w
 ROUTE: Final = Route(
     name="task.result", id="get_task_result", method="GET", path=f"{QUEUE_PATH}/tasks/result",
     handler=_serve, waits=True,
-    permission=_OnResults(CACHE_READ, lambda args: _to_read(RESULTS_PREFIX, args.queue)),
+    permission=_OnResults(CACHE_READ, lambda args: to_read_results(args.queue)),
     args=ResultArgs, query=LOOKUP_QUERY, query_types=ResultRequest, response=TaskResult,
     errors=(*READ_ERRORS, 409, 429),
     summary="Get the result of a task, and wait for it",

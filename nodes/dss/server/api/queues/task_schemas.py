@@ -20,17 +20,17 @@ LOOKUP_QUERY: Final = {
     "wait_ms": "How long to wait for the task's end, up to 30,000; default 0",
 }
 
-_TaskText = Annotated[str, msgspec.Meta(min_length=1, max_length=TASK_TEXT_CHARS_MAX)]
+TaskText = Annotated[str, msgspec.Meta(min_length=1, max_length=TASK_TEXT_CHARS_MAX)]
 _UnixMs = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 _WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 
 
 class TaskId(msgspec.Struct, forbid_unknown_fields=True):
-    id: _TaskText
+    id: TaskText
     """The id of a task, or of a message."""
     by: IdKind | None = None
     """The kind of the id. If null, its form decides."""
-    name: _TaskText | None = None
+    name: TaskText | None = None
     """The task's name. A task with another name is then `unknown`, and so is the message id of a
     task that has a task id. If null, any task matches.
     """
@@ -105,7 +105,7 @@ class CancelTaskRequest(TaskId, forbid_unknown_fields=True):
 class CancelManyRequest(msgspec.Struct, forbid_unknown_fields=True):
     """Selects the unfinished tasks that meet all of the given conditions."""
 
-    name: _TaskText | None = None
+    name: TaskText | None = None
     """Only the tasks with exactly this name. Null for any name."""
     key: Key | None = None
     """Only the messages with this key. Null for any key."""
@@ -163,8 +163,8 @@ class Rerun(msgspec.Struct, omit_defaults=True):
 class HistoryRequest(msgspec.Struct, forbid_unknown_fields=True):
     limit: PageSize = LIST_ITEMS_DEFAULT
     cursor: PositionsCursor | None = None
-    id: _TaskText | None = None
-    name: _TaskText | None = None
+    id: TaskText | None = None
+    name: TaskText | None = None
     search: SearchText | None = None
     substring: bool = False
     key: Key | None = None

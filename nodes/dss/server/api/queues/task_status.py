@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.error_text import TIMEOUT_REASON_START
+from dss.base.journals import PARENT_HEADER
 from dss.base.task_formats import (
     Notifications,
 )
@@ -14,21 +15,17 @@ from dss.base.task_ids import is_own_id
 from dss.base.task_states import UNFINISHED
 from dss.server.api.queues.waiting import RELEASES, Waiting, prefetched_by, reason_of
 from dss.server.core.queues.endings import CANCELLED, STARTED
-from dss.server.core.queues.records import CAUSES
+from dss.server.core.queues.records import CAUSE_REASONS, CAUSES
 from dss.server.core.queues.reports import FailureReport, RetriedAttempt
 from dss.server.core.queues.task_records import TaskRecord
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.task_views import TaskView
 from dss.server.services.queues.tasks.situations import Situation
+from dss.server.services.queues.workflows.timelines import StepView, TaskLink, Timeline
 
 _TYPED_REASON: Final = re.compile(r"([A-Za-z_][\w.]{0,199})(?:: (.*))?", re.DOTALL)
 """Matches a reason as the SDK formats an exception."""
-_REASONS_OF_CAUSES: Final = {
-    "expired": "its worker crashed, was stopped or lost the lease",
-    "nacked": "its consumer reported a failure without a reason",
-    "rejected": "its consumer rejected it without a reason",
-}
 
 
 class TaskError(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -104,6 +101,12 @@ class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
     """Why the worker cannot interrupt the running task."""
     location: str | None = None
     """The queue that has the message of a `failed` task as a dead letter, or of a `moved` one."""
+    steps: list[StepView] | None = None
+    """The last 1,000 steps of a workflow's run, oldest first. It needs `queue.peek`."""
+    earlier_steps: int = 0
+    """How many further steps precede those."""
+    parent: TaskLink | None = None
+    """The run that has sent this task. It needs `queue.peek`."""
     ends_workflow: bool = False
     """True after the cancellation of a Celery task with later steps, which do not run."""
     not_notified: str | None = None
@@ -125,7 +128,8 @@ def without_contents(status: TaskStatus) -> TaskStatus:
         waiting = Waiting(waiting.reason, "a consumer has requeued it")
     return msgspec.structs.replace(
         status, task=None, key=None, progress=None, error=None, notifications=None, result_key=None,
-        waiting=waiting, name=None, task_id=status.task_id if is_generated else None,
+        waiting=waiting, name=None, task_id=status.task_id if is_generated else None, steps=None,
+        earlier_steps=0, parent=None,
     )  # fmt: skip
 
 
@@ -144,6 +148,10 @@ async def describe(service: QueueService, queue: str, situation: Situation) -> T
             attempt is not None
             and (attempt.cancelling or service.workers.is_cancelled(queue, attempt))
         )
+    if situation.stored.is_run:
+        timeline = await service.timelines.of(queue, situation.stored) or Timeline()
+        status.steps, status.earlier_steps = timeline.steps, timeline.earlier_steps
+        status.parent = status.parent or timeline.parent
     return status
 
 
@@ -196,6 +204,9 @@ def describe_known(queue: str, situation: Situation, now_ms: int) -> TaskStatus:
 def _add_message(status: TaskStatus, item: PeekedItem, now_ms: int) -> None:
     life, report = item.life, item.report
     status.task, status.key = item.task, item.key
+    parent_id, _, parent_queue = (item.headers or {}).get(PARENT_HEADER, "").partition(" ")
+    if parent_queue:
+        status.parent = TaskLink(parent_queue, parent_id)
     # A lease counts as an attempt before its task has started.
     is_prefetched = item.state == "leased" and status.state == "waiting"
     status.attempts = item.tries - is_prefetched + (item.task.retries if item.task else 0)
@@ -240,7 +251,7 @@ def _process(report: FailureReport | RetriedAttempt | None) -> str | None:
 def _failure(
     cause: str | None, reason: str | None, report: FailureReport | RetriedAttempt | None
 ) -> TaskError:
-    text = reason or _REASONS_OF_CAUSES.get(cause or "", cause or "")
+    text = reason or CAUSE_REASONS.get(cause or "", cause or "")
     if report is None or cause == "expired":
         return _error(text, "")
     return msgspec.structs.replace(

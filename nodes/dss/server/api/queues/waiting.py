@@ -19,6 +19,7 @@ SHARED_S: Final = 0.25
 """How long the status of a task reuses the explanation of its queue's backlog."""
 _DETAILS: Final = {
     "delay": "it was sent with a delay",
+    "workflow": "the run waits for children, a signal or a timer",
     "retry": "it waits for its retry",
     "behind": "an earlier message with its key must finish first",
     "paused": "the queue is paused",
@@ -42,9 +43,10 @@ class Waiting(msgspec.Struct, frozen=True):
     """Why a message is not running."""
 
     reason: str
-    """`delay`, `retry`, `snoozed`, `unknown_task`, `wrong_arguments`, `released` (by a consumer,
-    for another reason), `behind`, `paused`, a value of `throttled_by`, `no_worker`, `no_free_slot`,
-    `prefetched`, or `queued` if nothing is known to hold it back. More values may be added.
+    """`delay`, `retry`, `snoozed`, `workflow`, `unknown_task`, `wrong_arguments`, `released` (by a
+    consumer, for another reason), `behind`, `paused`, a value of `throttled_by`, `no_worker`,
+    `no_free_slot`, `prefetched`, or `queued` if nothing is known to hold it back. More values may
+    be added.
     """
     detail: str
     """The explanation for people."""
@@ -97,6 +99,8 @@ def _because(reason: str) -> Waiting:
 def _own_reason(message: PeekedItem, is_paused: bool) -> Waiting | None:
     """Return the reason that does not depend on the workers, if the message has one."""
     if message.state == "delayed":
+        if message.is_suspended:
+            return _because("workflow")
         if text := message.released:
             kinds = (one for one in RELEASES if text.startswith(one.replace("_", " ")))
             return Waiting(next(kinds, "released"), text)

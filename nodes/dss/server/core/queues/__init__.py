@@ -25,6 +25,7 @@ The other modules hold and read the state:
 * Tasks (docs/internals/tasks.md): `task_rows.py` indexes their rows, and `task_tables.py` has their
   aliases and tombstones. `record_store.py` keeps the ended records of `task_records.py` in pages,
   which `page_groups.py` indexes. `task_lookup.py` and `task_selection.py` read them.
+* Workflows (docs/internals/workflows.md): the package `workflows`, with further handlers.
 * Order: `keys.py` for ordered queues; `fairness.py`, `turns.py` and `fair_index.py` for fair ones.
 * Limits: `flow.py`, with the token buckets of `buckets.py`, the refunds of `refunds.py`, and the
   settings of single keys in `overrides.py`.

@@ -6,6 +6,7 @@ from dss.server.core.machine import Result
 from dss.server.core.queues.commands import MarkBackup, Marked
 from dss.server.core.queues.marks import UNSEALED, Mark, sequences_after
 from dss.server.core.queues.partition import Partition, problem
+from dss.server.core.queues.workflows.store import Images
 
 MARKS_MAX: Final = 8
 """How many backups can mark a partition at once. Each may pin a copy of the partition's index.
@@ -32,12 +33,15 @@ class Backups(Partition):
                 text = f"{MARKS_MAX} backups are already running"
                 return problem(429, "overloaded", text, retry_after_ms=1_000)
             mark = self.marks[command.backup] = Mark(self.pinned_totals, self._log_ms, 0, UNSEALED)
+            self._store_outcomes()  # A link's image must have the page of each ended child.
+            self.workflows.images[command.backup] = Images()
         mark.until_ms = self._log_ms + command.ttl_ms
         if command.step == "seal" and mark.through == UNSEALED:
             for _, _, series in self.records.in_order():
                 while series.open:
                     self._close_page(series)
             mark.seal(self._sequence)
+            self.workflows.images[command.backup].through = self._sequence
         return 200, Marked(mark.began_ms)
 
     def _expire_marks(self) -> None:
@@ -49,6 +53,7 @@ class Backups(Partition):
         mark = self.marks.pop(backup, None)
         if mark is None:
             return
+        del self.workflows.images[backup]
         queues = (self._queues.get(index.definition.queue) for index in mark.pinned)
         histories = [queue.history for queue in queues if queue is not None]
         spilled = self.payloads.spilled

@@ -1,6 +1,7 @@
 """The commands that cancel messages, keep their retries from running, and hold a queue meanwhile.
 
 A waiting message ends at once. A leased one is marked, and settlements.py ends it with its lease.
+A run that has started does neither, because a worker must execute its cleanup.
 """
 
 from collections.abc import Iterator
@@ -37,11 +38,16 @@ class Cancellations(Partition):
         record = queue.messages.get(command.sequence)
         if record is None:
             return 200, Withdrawn(missing=(0,))
-        if record.state != LEASED:
+        is_leased = record.state == LEASED
+        if self._has_started_run(record):
+            if command.leased or not is_leased:
+                self._cancel_run(record)
+        elif not is_leased:
             self._end_cancelled(queue, record, is_deferred=False)
-            return 200, Withdrawn()
-        if command.leased:
+        elif command.leased:
             self._mark_cancelled(queue, record)
+        if not is_leased:
+            return 200, Withdrawn()
         return 200, Withdrawn(leased=(0,))
 
     def _cancel_tasks(self, command: CancelTasks) -> Result:
@@ -54,7 +60,11 @@ class Cancellations(Partition):
         ended: list[int] = []
         leased: dict[int, int] = {}
         for record in _selected(queue, command):
-            if record.state == LEASED:
+            if self._has_started_run(record) and (command.leased or record.state != LEASED):
+                # Listing it again would interrupt its cleanup.
+                if self._cancel_run(record) and record.state == LEASED:
+                    leased[record.sequence] = record.deliveries
+            elif record.state == LEASED:
                 leased[record.sequence] = record.deliveries
                 if command.leased:
                     self._mark_cancelled(queue, record)

@@ -39,7 +39,6 @@ from dss.base.limits import (
     VISIBILITY_MS_MAX,
 )
 from dss.base.task_ids import NAME_CHARS_MAX
-from dss.server.core.machine import CommandCodec
 from dss.server.core.queues.endings import MOVED, Ending
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.task_records import TaskRecord
@@ -328,6 +327,13 @@ class SendUnique(SendWithOptions, frozen=True, omit_defaults=True):
     """Like `SendWithOptions`, but also skip a message if a waiting one has its `unique_id`."""
 
 
+class Fragment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A piece of a run's journal. See workflows/restores.py."""
+
+    type: Annotated[int, msgspec.Meta(ge=-2, le=4)]
+    data: bytes
+
+
 class RestoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A message or dead letter from a backup. See `Record` and `Failure` for most fields."""
 
@@ -352,6 +358,10 @@ class RestoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, gc=False)
     is_cancelled: bool = False
     """True if the proposer has found the task cancelled since the backup, so that only `position`
     counts. The field is ignored below feature level 8.
+    """
+    fragment: Fragment | None = None
+    """If set, the item is no message, but belongs to the next one. The proposer must have checked
+    for feature level 8.
     """
 
 
@@ -866,11 +876,6 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "refuse_results": RefuseResults,
     "restore_records": RestoreRecords,
 }
-
-
-def queue_codec() -> CommandCodec:
-    """Return the command codec for the Raft groups of queue partitions."""
-    return CommandCodec(QUEUE_OPS)
 
 
 # --- results ------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from dss.server.core.queues.records import (
     WORKER_LOST_REASON,
     Record,
 )
+from dss.server.core.queues.workflows.cut import WorkflowCut
 
 
 def recreated(queue: str) -> Unavailable:
@@ -31,7 +32,7 @@ def recreated(queue: str) -> Unavailable:
     )
 
 
-class ExportedPartition(QueueMachine):
+class ExportedPartition(QueueMachine, WorkflowCut):
     """A copy of a partition that applies no log entries."""
 
     def cut(
@@ -54,6 +55,8 @@ class ExportedPartition(QueueMachine):
             raise Unavailable(f"no backup was created: partition {self.partition}: {MARK_LOST}")
         self._log_ms = log_ms
         self._remove_newer_records(mark.through)
+        images = self.workflows.images[backup]
+        self._rewind_workflows(images, mark.through)
         for queue in list(self._queues.values()):
             if self._sequence > mark.through and queue.is_allocated:
                 self._remove_newer(queue, mark.through)
@@ -68,12 +71,14 @@ class ExportedPartition(QueueMachine):
                 self._revive(index, mark)
                 if number >= mark.before_seal:
                     self._record_cancelled(index, mark)
+        self._reconcile_workflows(images)
         self.records.close_pages(self._close_page)
         for index in self._pinned_indexes():
             index.clear()
         self.marks = {}
         indexes = (index for queue in self._queues.values() for index in queue.indexes)
         needed = sequences_after(self.payloads.spilled, indexes) | self.records.kept.keys()
+        needed |= self.workflows.sequences_after(self.payloads.spilled)
         for _, _, series in self.records.in_order():
             needed.update(series.pages_after(self.payloads.spilled))
         self.payloads.drop([number for number, _ in self.payloads.items() if number not in needed])

@@ -128,6 +128,10 @@ class DeadLetters(Partition):
         record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
         if queue.keys is not None:
             record.priority = 0
+        if record.sequence in self.workflows.runs.items:
+            run = self.workflows.edit_run(record.sequence)
+            run.queue, run.incarnation = queue.name, queue.incarnation
+            run.redrives += not failure.moved
         self._enqueue(queue, record)
 
     def _redrive(self, command: Redrive) -> Result:

@@ -1,7 +1,7 @@
 """Invariants that each queue of a partition must satisfy after every log entry."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Set
 from itertools import pairwise, product
 
 from dss.server.core.payloads import PayloadBuffer
@@ -27,6 +27,8 @@ from dss.server.core.queues.records import (
 )
 from dss.server.core.queues.sizes import KIND_BYTES, metadata_size
 from dss.server.core.queues.task_rows import task_of
+from dss.server.core.queues.workflows import runs
+from dss.server.core.queues.workflows.store import WorkflowStore
 
 
 def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
@@ -213,3 +215,28 @@ def _check_keys(queue: Queue, context: str) -> None:
     expected = sum(len(keys.heads_of(key)) for key in keys.heads)
     assert heads == expected, f"{context}: {heads} heads instead of {expected}"
     assert all(next(rest, None) is None for rest in blocked.values()), context
+
+
+def check_workflows(store: WorkflowStore, queues: Mapping[str, Queue], backups: Set[str]) -> None:
+    """Check that the counters are right, and that no run or child has lost its row unnoticed."""
+    assert store.images.keys() == backups
+    assert not store.outcomes
+    assert not store.has_edits
+    counted = store.runs.recount(), store.links.recount()
+    assert store.usages.total.memory == sum(usage.memory for usage in counted)
+    assert store.usages.total.disk == sum(usage.disk for usage in counted)
+    for sequence, run in store.runs.pairs():
+        queue = queues.get(run.queue)
+        if sequence > 0 and queue is not None and queue.incarnation == run.incarnation:
+            row = queue.messages.get(sequence) or queue.dead.get(sequence)
+            assert (row is None) == bool(run.ended_at_ms), (sequence, run)
+        for gather in run.gathers.values():
+            assert gather.unsent == gather.states.count(runs.UNSENT), gather
+            assert gather.unfinished == gather.states.count(runs.UNFINISHED), gather
+    for gather_id, link in store.links.pairs():
+        unfinished = [at for at, state in enumerate(link.states) if state == runs.UNFINISHED]
+        assert link.unfinished == len(unfinished), link
+        for index in unfinished:
+            name, incarnation = link.queues[link.places[index]]
+            if (queue := queues.get(name)) is not None and queue.incarnation == incarnation:
+                assert any(queue.messages.with_key(runs.child_key(gather_id, index))), (index, link)

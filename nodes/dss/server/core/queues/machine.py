@@ -39,7 +39,7 @@ from dss.server.core.payloads import LivePayloads, PayloadBuffer, Payloads
 from dss.server.core.queues import legacy_snapshots, sizes, snapshots, task_snapshots, views
 from dss.server.core.queues.backups import Backups
 from dss.server.core.queues.blocks import OUTCOME, ROW_OVERHEAD_BYTES, SENT, Deadline
-from dss.server.core.queues.cancellations import Cancellations
+from dss.server.core.queues.codec import queue_codec
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
@@ -81,12 +81,11 @@ from dss.server.core.queues.commands import (
     TrimHistory,
     TrimRecords,
     Withdraw,
-    queue_codec,
 )
 from dss.server.core.queues.controls import Controls
 from dss.server.core.queues.fair_index import FairIndex
-from dss.server.core.queues.invariants import check_queue, check_records
-from dss.server.core.queues.marks import sequences_after
+from dss.server.core.queues.invariants import check_queue, check_records, check_workflows
+from dss.server.core.queues.marks import UNSEALED, sequences_after
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receives import Receives
@@ -95,10 +94,22 @@ from dss.server.core.queues.records import DELAYED, LEASED, Counters, Record
 from dss.server.core.queues.restores import Restores
 from dss.server.core.queues.retention import Retention
 from dss.server.core.queues.sends import DEDUP_SWEEP_IDS
-from dss.server.core.queues.settlements import Settlements
 from dss.server.core.queues.timers import NEVER_MS
 from dss.server.core.queues.unique import unique_hash
 from dss.server.core.queues.unix_clock import UnixClock
+from dss.server.core.queues.workflows import snapshots as workflow_snapshots
+from dss.server.core.queues.workflows.children import Children
+from dss.server.core.queues.workflows.commands import (
+    ArchiveRun,
+    CloseLink,
+    RecordSteps,
+    ReportChildren,
+    SendChildren,
+    SignalRun,
+    SweepLink,
+)
+from dss.server.core.queues.workflows.parents import Parents
+from dss.server.core.queues.workflows.store import Images
 
 SNAPSHOT_BUFFER_BYTES: Final = MIB
 """About the most buffered payloads that a snapshot holds, because a spill precedes it."""
@@ -108,12 +119,12 @@ _REPLACED: Final = (
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
     "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms", "drops", "_dropped",
     "history_totals", "recent_endings", "unix_clock", "_cancelling", "marks", "pinned_totals",
-    "records",
+    "records", "workflows",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
 
-class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Controls, Backups):
+class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, Backups):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int) -> None:
@@ -165,6 +176,13 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             TrimRecords: self._trim_records,
             RefuseResults: self._refuse_results,
             RestoreRecords: self._restore_records,
+            RecordSteps: self._record_steps,
+            SignalRun: self._signal_run,
+            SendChildren: self._send_children,
+            ReportChildren: self._report_children,
+            SweepLink: self._sweep_link,
+            CloseLink: self._close_link,
+            ArchiveRun: self._archive_run,
         }
 
     # --- Machine ---
@@ -183,6 +201,8 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             self._expire_marks()
         handlers = self._handlers
         results = [handlers[type(command)](command) for command in commands]
+        if self.workflows.has_edits:
+            self._finish_workflow_edits()
         if self.records.full:
             self.records.close_pages(self._close_page)
         return results
@@ -269,6 +289,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
         size = self.payloads.size + self.records.totals.memory
         tables = sum([queue.tasks.memory for queue in self._in_use.values()]) // sizes.ALIAS_BYTES
+        rows += len(self.workflows.runs.items) + len(self.workflows.links.items)
         return rows + self._totals.dedup_ids + buckets + tables + size // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
@@ -286,6 +307,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             clock_offsets=self.unix_clock.offsets,
             marks=self.marks,
             records=self.records,
+            workflows=self.workflows,
         )
 
     def restore(self, data: SnapshotData) -> None:
@@ -338,6 +360,12 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             self.drops, self._dropped = state.drops
             self.unix_clock = UnixClock(state.clock_offsets)
             self.marks = snapshots.load_marks(state, self.pinned_totals)
+            if state.workflows is not None:
+                self.workflows = workflow_snapshots.load(state.workflows)
+            else:
+                for backup, mark in self.marks.items():
+                    through = None if mark.through == UNSEALED else mark.through
+                    self.workflows.images[backup] = Images(through)
             if state.tasks is not None:
                 self.records = task_snapshots.load_records(state.tasks, spilled, replaced)
                 for tables in state.tasks.tables:
@@ -356,7 +384,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     @property
     def payload_bytes(self) -> int:
         rows = _disk_bytes(self._totals) + self.history_bytes + _disk_bytes(self.pinned_totals)
-        return rows + self.records.totals.disk
+        return rows + self.records.totals.disk + self.workflows.usages.total.disk
 
     @property
     def history_bytes(self) -> int:
@@ -371,7 +399,9 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         indexes += self._pinned_indexes()
         blocks = (block for index in indexes for block in index.blocks if block.first <= spilled)
         records = task_snapshots.live_payloads(self.records)
-        return snapshots.LiveBlocks(spilled, (block.pack() for block in blocks), records)
+        entries = workflow_snapshots.live_payloads(self.workflows)
+        packed = (block.pack() for block in blocks)
+        return snapshots.LiveBlocks(spilled, packed, [*records, *entries])
 
     # --- backups and checks ---
 
@@ -409,6 +439,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
                 queue.tasks.count_memory()
                 self._schedule_refill(queue.name)
         self.records.refuses_results = False
+        self._finish_workflow_edits()
         self.records.close_pages(self._close_page)
 
     def check_invariants(self) -> None:
@@ -418,6 +449,8 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         pinned = self._pinned_indexes()
         spilled = self.payloads.spilled
         rowless = sequences_after(spilled, pinned) | check_records(self.records, self.payloads)
+        rowless |= self.workflows.sequences_after(spilled)
+        check_workflows(self.workflows, self._queues, self.marks.keys())
         if rowless:
             rowless -= sequences_after(spilled, (one for queue in queues for one in queue.indexes))
         assert None not in self.payloads.get(list(rowless)), context
@@ -488,7 +521,8 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
 
     @property
     def _index_memory(self) -> int:
-        return self._totals.memory + self.history_totals.memory + self.pinned_totals.memory
+        rows = self._totals.memory + self.history_totals.memory + self.pinned_totals.memory
+        return rows + self.workflows.memory
 
     @property
     def bytes_held(self) -> int:
@@ -522,12 +556,12 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     def memory_of(self, queue: str) -> int:
         """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
         found = self._queues.get(queue)
-        return found.memory if found else 0
+        return found.memory + self.workflows.usages.of(queue).memory if found else 0
 
     def disk_of(self, queue: str) -> int:
         """Return the part of `payload_bytes` that belongs to `queue`."""
         found = self._queues.get(queue)
-        return found.size + found.held * ROW_OVERHEAD_BYTES if found else 0
+        return self.size(queue) + found.held * ROW_OVERHEAD_BYTES if found else 0
 
     def queues_in_use(self) -> list[str]:
         """Return the names of the queues that hold any message, dead letter or dedup id."""
@@ -536,10 +570,10 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     def size(self, queue: str) -> int:
         """Return the bytes of bodies, keys and headers that `queue` stores in this partition.
 
-        This is the size that the queue's `max_bytes` setting limits.
+        The queue's `max_bytes` setting limits this size, which includes the journals of runs.
         """
         found = self._queues.get(queue)
-        return found.size if found else 0
+        return found.size + self.workflows.usages.of(queue).disk if found else 0
 
     def mean_size(self, queue: str) -> int:
         """Return the mean bytes per message of `queue` in this partition, dead letters included.
@@ -562,6 +596,8 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     def shrink(self) -> None:
         """Free memory that is not needed at the moment. Replicated state is unchanged."""
         self.payloads.shrink()
+        self.workflows.runs.shrink()
+        self.workflows.links.shrink()
         if self.records.kept:
             spilled, kept = self.payloads.spilled, self.records.kept.items()
             self.records.kept = {sequence: count for sequence, count in kept if sequence > spilled}
@@ -769,6 +805,8 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         for mark in self.marks.values():
             mark.pin_queue(queue)
         self._drop_unpinned(list(sequences_after(self.payloads.spilled, queue.indexes)))
+        if self.workflows.work is not None and queue.is_allocated:
+            self.workflows.work.needs_scan = True
         queue.clear()
         self._totals.overhead -= queue.overhead
         del self._queues[queue.name]

@@ -34,13 +34,24 @@ from dss.server.core.queues.record_store import (
     class_of,
     retention_ms,
 )
-from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Failure, Record
+from dss.server.core.queues.records import (
+    BEHIND,
+    CAUSE_REASONS,
+    CAUSES,
+    DELAYED,
+    LEASED,
+    READY,
+    Failure,
+    Record,
+)
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
 from dss.server.core.queues.task_records import KEY_HALVES
 from dss.server.core.queues.task_tables import TaskTables
 from dss.server.core.queues.timers import NEVER_MS, Timers
 from dss.server.core.queues.unix_clock import UnixClock
+from dss.server.core.queues.workflows.runs import AWAKE, OUTCOMES, TIME, Entry, Journal, Run
+from dss.server.core.queues.workflows.store import WorkflowStore
 
 FAIR_INDEX_ROWS_MAX: Final = 2_000
 """How many messages one log entry adds to the keys of queues that have just become fair."""
@@ -91,6 +102,7 @@ class Partition:
         """The totals of the rows that those marks pin, which `_totals` also omits."""
         self.recent_endings = RecentEndings()
         self.records = RecordStore()
+        self.workflows = WorkflowStore()
         self.awaited: dict[bytes | int, Any] = {}
         """The keys and sequence numbers whose ends `take_ended` reports. The queue service owns the
         table. Not replicated.
@@ -148,6 +160,10 @@ class Partition:
         self._queues[queue.name] = queue
         self._totals.overhead += queue.overhead
         return queue
+
+    def has_queue(self, name: str, incarnation: int) -> bool:
+        queue = self._queues.get(name)
+        return queue is not None and queue.incarnation == incarnation
 
     def _allocate(self, queue: Queue) -> None:
         """Make a queue writable. Call this before anything is added to it."""
@@ -390,6 +406,8 @@ class Partition:
         origin = origin or queue
         sequences = span.values(SEQUENCE)
         self._note_ends(queue, index, span, sequences, ending.outcome, ended_ms)
+        if self.workflows.runs.items:
+            self._end_runs(origin, index, sequences)
         pinned = 0
         for mark in self.marks.values() if self.marks else ():
             pinned = max(pinned, mark.pin(queue, index, span))
@@ -480,7 +498,16 @@ class Partition:
         death: Failure | None = None,
         moved_to: str = "",
     ) -> None:
-        """See `RecordStore.add_rows`."""
+        """Add the rows' records (see `RecordStore.add_rows`), and tell the parents among them."""
+        if self.workflows.links.items and span.has(KIND):
+            reason = (
+                ending.reason
+                if death is None
+                else death.reason or CAUSE_REASONS.get(CAUSES[death.cause] or "", "")
+            )
+            results = self.workflows.end_children(
+                queue.name, index, span, ending.outcome, reason, results
+            )
         if self.level >= TASK_RECORDS_LEVEL:
             self.records.add_rows(
                 queue.name, index, span, ending, results, self.unix_clock, self._log_ms, death,
@@ -539,6 +566,69 @@ class Partition:
         """Return and clear `cancelled_later`."""
         cancelled, self.cancelled_later = self.cancelled_later, []
         return cancelled
+
+    # --- workflows -----------------------------------------------------------------------
+
+    def _add_entry(self, journal: Journal, entry_type: int, data: bytes) -> Entry:
+        """Append to a journal that is being edited. As in `_close_page`, no send may call this."""
+        now_ms = self.unix_clock.unix_ms(self._log_ms)
+        return self._add_payload(journal, entry_type, TIME.pack(now_ms) + data)
+
+    def _add_payload(self, journal: Journal, entry_type: int, payload: bytes) -> Entry:
+        self._sequence += 1
+        self.payloads.add((self._sequence,), (payload,))
+        entry = Entry(self._sequence, len(payload), entry_type)
+        journal.append(entry)
+        return entry
+
+    def _drop_entries(self, journal: Journal) -> None:
+        self.payloads.drop([entry.sequence for entry in journal.entries_from()])
+        self.effort += ROW_EFFORT + journal.entry_count
+
+    def _store_outcomes(self) -> None:
+        """Add the outcomes of the children that this log entry has ended to their links."""
+        for link, page in self.workflows.take_pages():
+            self._add_payload(link, OUTCOMES, page)
+
+    def _finish_workflow_edits(self) -> None:
+        self._store_outcomes()
+        self.workflows.flush()
+
+    def _resume_run(self, sequence: int, run: Run) -> None:
+        """End the delay of a run that is being edited, if it has one."""
+        run.wakes = AWAKE
+        queue = self._queues.get(run.queue)
+        record = None if queue is None else queue.messages.get(sequence)
+        if queue is not None and record is not None and record.state in (DELAYED, BEHIND):
+            record.visible_at_ms = record.not_before_ms = 0
+            if record.state == DELAYED:
+                self._make_ready(queue, record)
+            queue.messages.update(record)
+
+    def _cancel_run(self, record: Record) -> bool:
+        """Have a run clean up. Return False if it has been cancelled before."""
+        run = self.workflows.edit_run(record.sequence)
+        if run.is_cancelled:
+            return False
+        run.is_cancelled = True
+        run.events += 1
+        self.workflows.cancel_gathers(record.sequence, run)
+        self._resume_run(record.sequence, run)
+        return True
+
+    def _has_started_run(self, record: Record) -> bool:
+        """Return True for a run that may need to clean up, so that only a worker can cancel it."""
+        run = self.workflows.runs.get(record.sequence)
+        return run is not None and run.writes > 0 and not record.failure.moved
+
+    def _end_runs(self, queue: Queue, index: MessageIndex, sequences: Sequence[int]) -> None:
+        """End the runs among rows that leave all queues."""
+        for sequence in filter(self.workflows.runs.items.__contains__, sequences):
+            kind = index[sequence].kind
+            keep_ms = retention_ms(
+                max(kind.result_ttl_ms if kind else 0, queue.settings.history_ms or 0)
+            )
+            self.workflows.end_run(sequence, self.unix_clock.unix_ms(self._log_ms), keep_ms)
 
     # --- payloads ------------------------------------------------------------------------
 

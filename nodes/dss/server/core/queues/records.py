@@ -49,6 +49,12 @@ CAUSES: Final = (None, "nacked", "expired", "rejected", "ttl")
 """The name of each reason for dead-lettering, indexed by cause code. None means that the cause was
 not recorded, which is the case below feature level 3.
 """
+CAUSE_REASONS: Final = {
+    "expired": "its worker crashed, was stopped or lost the lease",
+    "nacked": "its consumer reported a failure without a reason",
+    "rejected": "its consumer rejected it without a reason",
+}
+"""Describes a failure that has no reason of its own."""
 UNKNOWN_MS: Final = -1
 """The `due_ms` of a dead letter whose time of failure was not recorded."""
 

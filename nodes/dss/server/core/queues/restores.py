@@ -42,6 +42,8 @@ from dss.server.core.queues.sends import Sends
 from dss.server.core.queues.sizes import metadata_size
 from dss.server.core.queues.task_records import ALIAS, KEY_HALVES, TaskRecord
 from dss.server.core.queues.task_rows import task_of
+from dss.server.core.queues.workflows.restores import RunRestores
+from dss.server.core.queues.workflows.runs import Run
 
 QUEUE_RESTORES_MAX: Final = 16
 """How many restores from different backups a queue remembers, so that they can be resumed. The
@@ -49,7 +51,7 @@ value is a replicated rule of feature level 6.
 """
 
 
-class Restores(Sends):
+class Restores(Sends, RunRestores):
     """The handlers for `Restore` and `RestoreRecords`."""
 
     def _restore(self, command: Restore) -> Result:
@@ -57,23 +59,36 @@ class Restores(Sends):
         if queue is None or queue.incarnation != command.incarnation:
             return self._wrong_incarnation(command)
         self._allocate(queue)
-        position, new = queue.restores.get(command.id, 0), []
+        position = queue.restores.get(command.id, 0)
+        new: list[RestoredMessage] = []
         cancelled = 0
+        journals: dict[int, Run] = {}
+        """The journals of the runs in `new`, by their positions there."""
         history = command.history if queue.settings.history_ms is not None else ()
         # The lookup of a retried task relies on its later messages having higher sequence numbers.
         for item in merge(command.messages, history, key=attrgetter("position")):
-            if item.position > position:
-                position = item.position
-                if item.is_cancelled and self.level >= TASK_RECORDS_LEVEL:
-                    cancelled += 1
-                elif not self._holds(queue, item):
-                    new.append(replace(item, report=self._storable(item.report)))
+            if item.position <= position:
+                continue
+            position = item.position
+            if item.fragment is not None:
+                self._add_fragment(queue, command.id, item.fragment)
+                continue
+            journal = self._take_journal(queue, command.id) if self.workflows.runs.items else None
+            if item.is_cancelled and self.level >= TASK_RECORDS_LEVEL:
+                cancelled += 1
+            elif not self._holds(queue, item):
+                if journal is not None:
+                    journals[len(new)], journal = journal, None
+                new.append(replace(item, report=self._storable(item.report)))
+            self._discard_journal(journal)
         first = self._sequence + 1
         for state, items in groupby(new, _state):
             (self._add_messages if state == READY else self._add_settled)(queue, list(items))
         for sequence, item in enumerate(new, first) if self.level >= TASK_RECORDS_LEVEL else ():
             for key in () if isinstance(item, RestoredEntry) else item.aliases:
                 self._tasks_of(queue).add_alias(key, sequence)
+        for offset, journal in journals.items():
+            self.workflows.add_run(first + offset, journal)
         _set_position(queue, command.id, position)
         self.effort += ROW_EFFORT * (len(command.messages) + len(history))
         ended = sum(isinstance(item, RestoredEntry) for item in new)

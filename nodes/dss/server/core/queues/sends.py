@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from itertools import islice, repeat
 from operator import attrgetter
-from typing import Final
+from typing import Final, Protocol
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL, TASK_RECORDS_LEVEL
 from dss.base.limits import DEDUP_IDS_MAX, PARTITION_BYTES_MAX, PARTITION_MESSAGES_MAX
@@ -18,8 +18,6 @@ from dss.server.core.queues.commands import (
     Message,
     MessageWithOptions,
     Purge,
-    Restore,
-    RestoreRecords,
     Send,
     SendBodies,
     SendUnique,
@@ -61,6 +59,13 @@ _STATE_COLUMNS: Final = (
 """The columns that determine a new row's state. The key matters only in an ordered queue."""
 _READY: Final = bytes((blocks.READY_CODE,))
 _delay_ms: Final = attrgetter("delay_ms")
+
+
+class _ForQueue(Protocol):
+    @property
+    def queue(self) -> str: ...
+    @property
+    def incarnation(self) -> int: ...
 
 
 def _option_columns(items: Sequence[MessageWithOptions]) -> _Columns:
@@ -291,9 +296,7 @@ class Sends(Partition):
             if headers is not None:
                 queue.messages.set_failure(sequence, Failure(headers=headers))
 
-    def _wrong_incarnation(
-        self, command: Send | SendBodies | SendWithOptions | Restore | RestoreRecords
-    ) -> Result:
+    def _wrong_incarnation(self, command: _ForQueue) -> Result:
         """Return the error for a send whose queue is not configured here yet, or was recreated."""
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:

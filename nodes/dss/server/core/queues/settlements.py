@@ -97,6 +97,7 @@ from dss.server.core.queues.records import (
 )
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.retries import retries_of, with_attempt
+from dss.server.core.queues.workflows.runs import AWAKE
 
 LOST_LEASES_MAX: Final = 20
 """How many provisional leases of a message may expire without using an attempt. Further ones count,
@@ -198,6 +199,7 @@ class Settlements(DeadLetters):
                 queue, queue.messages, span, ending, [by_sequence.get(sequences[0])]
             )
             self._note_ends(queue, queue.messages, span, sequences, ending.outcome, self._log_ms)
+            self._end_runs(queue, queue.messages, sequences)
 
         has_tasks = results or queue.messages.tasks.count or queue.tasks.memory or self.awaited
         is_plain = not has_tasks and ending.outcome != INTERRUPTED
@@ -643,6 +645,8 @@ class Settlements(DeadLetters):
         if record.sequence in queue.refunds.leases:
             queue.refunds.pop(record.sequence)
         if delay_ms:
+            if record.sequence in self.workflows.runs.items:  # No event may cut a backoff short.
+                self.workflows.edit_run(record.sequence).wakes = AWAKE
             self._delay(record, delay_ms)
             # A delayed message holds no slot, and some worker may know a deferred task.
             if queue.flow is not None or queue.messages.failures.unknown_tasks:

@@ -54,6 +54,11 @@ ALIAS_BYTES: Final = 224
 """The memory of a merged send's alias. A message with aliases takes twice as much in addition."""
 TOMBSTONE_BYTES: Final = 192
 HOLD_BYTES: Final = 192
+PACKED_RUN_BYTES: Final = 144
+"""The memory of an encoded run or link, apart from its bytes."""
+RUN_BYTES: Final = 768
+"""The memory of a decoded run or link, apart from its entries, children and gathers."""
+GATHER_BYTES: Final = 768
 SERIES_BYTES: Final = 1_024
 """The memory of a queue's ended records of one class, apart from its pages."""
 GROUP_BYTES: Final = 512
@@ -185,7 +190,8 @@ def send_memory(command: Send | SendBodies | SendWithOptions | Restore | Restore
         )
         return results + messages_memory([item.message for item in command.records if item.message])
     if isinstance(command, Restore):
-        return messages_memory((*command.messages, *command.history))
+        fragments = sum([len(item.fragment.data) for item in command.messages if item.fragment])
+        return fragments + messages_memory((*command.messages, *command.history))
     return messages_memory(command.messages)
 
 

@@ -38,6 +38,9 @@ from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.task_snapshots import RecordPayloads, TasksState
 from dss.server.core.queues.turns import SavedTurn, Turns
 from dss.server.core.queues.unix_clock import Offsets
+from dss.server.core.queues.workflows import snapshots as workflow_snapshots
+from dss.server.core.queues.workflows.snapshots import EntryPayloads, WorkflowsState
+from dss.server.core.queues.workflows.store import WorkflowStore
 
 FORMAT: Final = 4
 """The newest snapshot format. All formats from 1 up to this one can be read."""
@@ -145,6 +148,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """Omitted if no backup is running."""
     tasks: TasksState | None = None
     """Omitted until the partition's first ended record, alias, tombstone or hold."""
+    workflows: WorkflowsState | None = None
+    """Omitted until the partition's first run or child."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -168,14 +173,22 @@ def state_pieces(
     clock_offsets: Offsets,
     marks: Mapping[str, Mark],
     records: RecordStore,
+    workflows: WorkflowStore,
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
     check_snapshot_level(level)
     # Read the buffer's state now: a spill may end while the thread runs.
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
     tail = [msgspec.msgpack.encode(wall_clock)]
-    has_tasks = task_snapshots.is_needed(records, queues)
-    last_fields = 2 if has_tasks else int(bool(marks))
+    optional_fields: list[Iterator[bytes] | None] = [
+        task_snapshots.pieces(records, queues)
+        if task_snapshots.is_needed(records, queues)
+        else None,
+        workflow_snapshots.pieces(workflows) if workflow_snapshots.is_needed(workflows) else None,
+    ]
+    while optional_fields and optional_fields[-1] is None:
+        del optional_fields[-1]
+    last_fields = 1 + len(optional_fields) if optional_fields or marks else 0
     tail += [msgspec.msgpack.encode(drops)] if any(drops) or clock_offsets or last_fields else []
     tail += [msgspec.msgpack.encode(clock_offsets)] if clock_offsets or last_fields else []
 
@@ -204,8 +217,8 @@ def state_pieces(
         yield from tail
         if last_fields:
             yield from _mark_pieces(marks)
-        if has_tasks:
-            yield from task_snapshots.pieces(records, queues)
+        for field in optional_fields:
+            yield from field or [_encode(None)]
 
     return pieces()
 
@@ -381,7 +394,10 @@ class LiveBlocks:
     """
 
     def __init__(
-        self, through: int, blocks: Iterable[PackedBlock], records: Iterable[RecordPayloads] = ()
+        self,
+        through: int,
+        blocks: Iterable[PackedBlock],
+        records: Iterable[RecordPayloads | EntryPayloads] = (),
     ) -> None:
         self.through = through
         self._records = list(records)
@@ -396,7 +412,9 @@ class LiveBlocks:
         pinned = (rows for mark in state.marks for _, rows in mark.pinned)
         indexes = filter(None, chain(*parts, pinned))
         records = task_snapshots.saved_payloads(state.tasks) if state.tasks else ()
-        return cls(state.spilled, (block for index in indexes for block in index.blocks), records)
+        entries = workflow_snapshots.saved_payloads(state.workflows) if state.workflows else ()
+        blocks = (block for index in indexes for block in index.blocks)
+        return cls(state.spilled, blocks, [*records, *entries])
 
     def sequences(self, after: int, through: int) -> list[int]:
         through = min(through, self.through)

@@ -11,17 +11,20 @@ from typing import Final
 
 import msgspec
 
+from dss.base.task_ids import WORKFLOW
 from dss.server.core.queues.endings import FAILED, RETRIED
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.page_groups import candidate_pages
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.record_store import RESTORED, Series
 from dss.server.core.queues.records import DEAD, ENDED, Record
-from dss.server.core.queues.task_records import ALIAS, TaskRecord, decode_page, records_in
+from dss.server.core.queues.task_records import ALIAS, TIMELINE, TaskRecord, decode_page, records_in
 from dss.server.core.queues.whereabouts import dead_letter_queue, find_message
+from dss.server.core.queues.workflows.runs import timeline_key
 
 RESTORED_RECORDS_MAX: Final = 256
 """How many restored records of one id a lookup compares."""
+_RUNS_AS: Final = {WORKFLOW: "worker"}
 _NO_PAGES: Final[Mapping[int, bytes]] = MappingProxyType({})
 
 
@@ -51,6 +54,8 @@ class Found(msgspec.Struct, frozen=True):
     moved_to: str = ""
     is_alias: bool = False
     """True if the wanted key is that of a send that was merged into this message."""
+    is_run: bool = False
+    """True for a run of a workflow. Its `framework` is that of any `Worker` task."""
 
     @property
     def rank(self) -> tuple[int, int, int, int]:
@@ -84,6 +89,18 @@ def look_up(
     lookup = _Lookup(machine, state, now_ms, pages)
     try:
         return lookup.by_sequence(wanted) if isinstance(wanted, int) else lookup.by_key(wanted)
+    except _PageNeeded as needed:
+        return Unread(needed.args)
+
+
+def look_up_timeline(
+    machine: QueueMachine, queue: str, key: bytes, now_ms: int, pages: Mapping[int, bytes]
+) -> bytes | Unread | None:
+    """Do as `look_up` for the timeline of the last ended run with a key."""
+    if (state := machine.queue(queue)) is None:
+        return None
+    try:
+        return _Lookup(machine, state, now_ms, pages).timeline(timeline_key(key))
     except _PageNeeded as needed:
         return Unread(needed.args)
 
@@ -145,6 +162,14 @@ class _Lookup:
             candidates.append(self._survivor(key, sequence, survivor))
         return _best(candidates)
 
+    def timeline(self, key: bytes) -> bytes | None:
+        all_series = self._machine.records.queues.get(self._queue.name, {}).values()
+        records = filter(
+            None, [next(self._records(one, key, timelines=True), None) for one in all_series]
+        )
+        newest = max(records, key=lambda record: record.ended_at_ms, default=None)
+        return newest.result if newest and newest.expires_at_ms > self._now_ms else None
+
     def _survivor(self, key: bytes, sequence: int, survivor: bytes) -> Found | None:
         """Follow an alias to the surviving message, and then to that task's newest message."""
         found = None if survivor else self.by_sequence(sequence)
@@ -181,8 +206,9 @@ class _Lookup:
             outcome, ended_at_ms = row.outcome, row.due_ms
         framework, name = (row.kind.framework, row.kind.name) if row.kind else ("", "")
         return Found(
-            row.sequence, outcome, sent_at_ms, ended_at_ms, row.task_key, framework, name, row,
-            holder.name,
+            row.sequence, outcome, sent_at_ms, ended_at_ms, row.task_key,
+            _RUNS_AS.get(framework, framework), name, row, holder.name,
+            is_run=framework == WORKFLOW,
         )  # fmt: skip
 
     def _with_record(self, found: Found, records: Iterable[TaskRecord]) -> Found:
@@ -228,14 +254,22 @@ class _Lookup:
                 retried.add(record.sequence)
         return _without_replaced(found) if len(found) > 1 else found
 
-    def _records(self, series: Series, wanted: bytes | int) -> Iterator[TaskRecord]:
-        """Yield the matching records of a series, newest first."""
-        yield from records_in(series.open, wanted)
+    def _records(
+        self, series: Series, wanted: bytes | int, *, timelines: bool = False
+    ) -> Iterator[TaskRecord]:
+        """Yield the matching records of tasks in a series, or of timelines, newest first."""
+        for page in self._pages_of(series, wanted):
+            for record in records_in(page, wanted):
+                if (record.framework == TIMELINE) == timelines:
+                    yield record
+
+    def _pages_of(self, series: Series, wanted: bytes | int) -> Iterator[list[bytes]]:
+        yield series.open
         for sequence in candidate_pages(series.groups, wanted):
             payload = self._machine.payloads.get((sequence,))[0] or self._pages.get(sequence)
             if payload is None:
                 raise _PageNeeded(sequence)
-            yield from records_in(decode_page(payload), wanted)
+            yield decode_page(payload)
 
 
 def _without_replaced(records: list[TaskRecord]) -> list[TaskRecord]:
@@ -252,5 +286,6 @@ def _without_replaced(records: list[TaskRecord]) -> list[TaskRecord]:
 def _of_record(record: TaskRecord) -> Found:
     return Found(
         record.sequence, record.outcome, record.sent_at_ms, record.ended_at_ms, record.key,
-        record.framework, record.name, record=record, moved_to=record.moved_to,
+        _RUNS_AS.get(record.framework, record.framework), record.name, record=record,
+        moved_to=record.moved_to, is_run=record.framework == WORKFLOW,
     )  # fmt: skip

@@ -8,13 +8,15 @@ import msgspec
 
 from dss.base.limits import BODY_BYTES_MAX, DELAY_MS_MAX, REASON_CHARS_MAX
 from dss.base.task_ids import NAME_CHARS_MAX
-from dss.server.core.queues.endings import MOVED
+from dss.server.core.queues.endings import MOVED, SUCCEEDED
 from dss.server.core.queues.reports import FailureReport
 
 KEY_HALVES: Final = struct.Struct(">QQ")
 """Converts between a task's key and the two integers that rows and records store."""
 ALIAS: Final = -1
 """The `outcome` of a record that only leads from a merged send to the surviving message."""
+TIMELINE: Final = "timeline"
+"""The `framework` of a record whose result is the timeline of an ended run."""
 RETENTION_MS_MIN: Final = 600_000
 """How long a record is kept at least. This is a replicated rule of feature level 8."""
 
@@ -102,6 +104,17 @@ def alias_record(
         high, low, sequence, "alias", ALIAS, expires_at_ms, payload_bytes=0, number=0, name="",
         attempts=0, uncounted=0, sent_at_ms=now_ms, started_at_ms=0, ended_at_ms=now_ms,
         survivor=survivor,
+    )  # fmt: skip
+
+
+def timeline_record(
+    key: bytes, sequence: int, timeline: bytes, now_ms: int, keep_ms: int
+) -> TaskRecord:
+    high, low = KEY_HALVES.unpack(key)
+    return TaskRecord(
+        high, low, sequence, TIMELINE, SUCCEEDED, now_ms + keep_ms, payload_bytes=0, number=0,
+        name="", attempts=0, uncounted=0, sent_at_ms=now_ms, started_at_ms=0, ended_at_ms=now_ms,
+        result=timeline,
     )  # fmt: skip
 
 

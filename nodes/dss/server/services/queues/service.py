@@ -72,6 +72,9 @@ from dss.server.services.queues.types import (
     SentRange,
     count_succeeded,
 )
+from dss.server.services.queues.workflows.courier import Couriers, Means
+from dss.server.services.queues.workflows.journals import Journals
+from dss.server.services.queues.workflows.timelines import Timelines
 from dss.server.transport.ports import Transport
 
 
@@ -193,6 +196,17 @@ class QueueService:
             partitions, situations, self.attempts, self.management, notifier, self.send
         )
         self._upkeep = Upkeep(partitions, view, self.capacity, self.workers, situations, notifier)
+        self.timelines = Timelines(transport, partitions, self.payloads)
+        self.journals = Journals(
+            transport, partitions, self._registry, self.payloads, self._limits, situations,
+            self.timelines,
+        )  # fmt: skip
+        means = Means(
+            partitions, self._registry, self.payloads, self._limits, self.workers, self.timelines,
+            self._maintenance.before_send, fences={},
+        )  # fmt: skip
+        self._couriers = Couriers(means)
+        partitions.on_workflows = self._couriers.applied
         partitions.on_ended = self._tasks_ended
         partitions.on_step_down = self._stepped_down
         self.shared_reasons: dict[str, tuple[float, Any]] = {}
@@ -211,6 +225,8 @@ class QueueService:
         self._receiver.start()
         self._peeker.start()
         self._lookups.start()
+        self.timelines.start()
+        self.journals.start()
         self._cancelled_tasks.start()
         self.attempts.start()
         self.record_budget.start()
@@ -238,6 +254,7 @@ class QueueService:
         self.capacity.stop()
         self._maintenance.stop()
         self._upkeep.stop()
+        self._couriers.stop()
         self.record_budget.stop()
         self.waiters.stop()
         self.result_reads.stop()
@@ -485,6 +502,7 @@ class QueueService:
         self.waiters.wake_ended(machine)
 
     def _stepped_down(self, partition: int) -> None:
+        self._couriers.stepped_down(partition)
         self.waiters.wake_where(lambda waiter: waiter.machine.partition == partition)
 
     # --- dead letters -------------------------------------------------------------------

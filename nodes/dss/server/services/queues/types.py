@@ -28,6 +28,16 @@ def partition_key(message: AnyMessage) -> str | None:
     return message.dedup_id
 
 
+def with_delivery_options(message: AnyMessage) -> MessageWithOptions:
+    """Return a message in the form that can have delivery options."""
+    if isinstance(message, MessageWithOptions):
+        return message
+    delay_ms = message.delay_ms
+    if delay_ms:
+        message = msgspec.structs.replace(message, delay_ms=0)
+    return MessageWithOptions(message, delay_ms=delay_ms)
+
+
 class Outcome(msgspec.Struct, frozen=True, gc=False):
     """The result for one item of a batch request: a message, a receipt or a message id."""
 

@@ -31,8 +31,41 @@ _ENDED: Final = {**_STATUS, "ended_at_ms": 1_790_000_004_000}
 _TALLY: Final = {
     "cancelled": 82, "cancelling": 1, "finished": 0, "ended_workflows": 0, "not_notified": 0,
 }  # fmt: skip
+_RECEIPT: Final = {"receipt": "7-1042-4611686018427387905"}
+_STEP: Final = {"entry": "step", "name": "split", "type": "step", "state": "succeeded"}
+_RUN: Final = {
+    "writes": 1, "events": 0, "now_ms": 1_790_000_000_000, "redrives": 0, "is_cancelled": False,
+    "gathers": {},
+}  # fmt: skip
+_JOURNAL: Final = {**_RUN, "entries": [_STEP], "after": 1, "has_more": False}
 
 OPERATIONS: Final = {
+    "POST /v1/queues/{name}/runs/signal": OperationDoc(
+        "The run keeps the signal until a step consumes it. A run that is a dead letter keeps it "
+        "for its redrive. With `dedup_id`, the request is safe to retry.",
+        {200: Reply("The run has the signal.", {"duplicate": False})},
+        request={"id": "019a2b3c4d5e0f1a2b3c4d5e6f708192", "signal": "approval", "value": True},
+        errors={
+            404: "`unknown_queue` or `unknown_run`.",
+            409: "`run_ended`, `not_a_run` or `run_too_large`.",
+        },
+    ),
+    "POST /v1/queues/{name}/runs/read": OperationDoc(
+        "The SDK's workers read the journal before they resume a run.",
+        {200: Reply("A page of the journal.", _JOURNAL)},
+        request=_RECEIPT,
+        errors={409: "`stale_receipt` or `not_a_run`."},
+    ),
+    "POST /v1/queues/{name}/runs/record": OperationDoc(
+        "The request is safe to retry. For each child's queue, a token with a scope needs "
+        "`queue.send`, and either `queue.receive` or `cache.read` on `dss/results/QUEUE/`.",
+        {200: Reply("The run's counters after the write.", _RUN)},
+        request={**_RECEIPT, "writes": 0, "steps": [_STEP]},
+        errors={
+            409: "`stale_receipt`, `journal_changed`, `not_a_run`, `run_too_large`, or "
+            "`child_blocked` for a child that would wait behind its ancestor."
+        },
+    ),
     "GET /v1/queues/{name}/tasks/status": OperationDoc(
         "The arguments of an ended task need a history. A token without `queue.peek` gets no "
         "arguments, progress or errors. `name` and `wait_ms` need feature level 8.",

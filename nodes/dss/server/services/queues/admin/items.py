@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.server.core.queues.commands import Message, decode_payload
+from dss.server.core.queues.endings import CANCELLED
 from dss.server.core.queues.failures import moved_death
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import message_id
@@ -21,6 +22,7 @@ from dss.server.core.queues.records import (
 )
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.unix_clock import UnixClock
+from dss.server.core.queues.workflows.runs import Run
 from dss.server.services.queues.task_views import TaskView, task_of
 
 UNREADABLE: Final = Message(b"", base64=True, headers={"dss-unreadable": "true"})
@@ -72,6 +74,8 @@ class PeekedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     released: str | None = None
     """The reason that a consumer gave when it released the message."""
     life: Life = Life()
+    is_suspended: bool = False
+    """True for a delayed run that waits for children, a signal or a timer."""
 
     @property
     def id(self) -> str:
@@ -105,7 +109,7 @@ def item_of(
     until_ms = machine.hidden_until_ms(record)
     life = _life(record, clock)
     age_ms = (clock.unix_ms(log_ms) if record.state == ENDED else log_ms) - record.sent_ms
-    return PeekedItem(
+    item = PeekedItem(
         machine.partition,
         record.sequence,
         "ended" if record.state == ENDED else STATES[record.state],
@@ -128,6 +132,21 @@ def item_of(
         throttled_by=machine.throttled_by(queue, record.key) if record.state == READY else None,
         life=life,
     )
+    run = machine.workflows.runs.get(record.sequence)
+    return (
+        item
+        if run is None or record.state in (DEAD, ENDED)
+        else _of_run(item, run, clock.unix_ms(log_ms))
+    )
+
+
+def _of_run(item: PeekedItem, run: Run, now_ms: int) -> PeekedItem:
+    if run.is_cancelled:
+        item = replace(item, life=replace(item.life, outcome=CANCELLED))
+    if item.state == "delayed" and run.wakes:
+        due_ms = max(0, run.until_ms - now_ms) if run.until_ms else None
+        item = replace(item, is_suspended=True, due_ms=due_ms)
+    return item
 
 
 def _life(record: Record, clock: UnixClock) -> Life:

@@ -120,6 +120,8 @@ class Restorer:
         """Store a batch. After an error, the client must retry it before sending the next one."""
         entry = await self._entry(queue, request)
         self._maintenance.before_send(entry)
+        if any(saved.item.fragment for saved in request.messages):
+            self._partitions.require_task_records()
         if request.messages and self._partitions.has_task_records:
             request = replace(request, messages=await self._mark_cancelled(entry, request.messages))
         commands = self._record_commands(entry, request) or self._message_commands(entry, request)

@@ -96,6 +96,8 @@ class Partitions:
         """Called when this node stops leading a partition."""
         self.on_ended: Callable[[QueueMachine], None] = lambda machine: None
         """Called when a leader has applied entries whose ended tasks may need an action."""
+        self.on_workflows: Callable[[QueueMachine], None] = lambda machine: None
+        """Called when a leader that has runs or links has applied entries."""
         self.confirmed: set[int] = set()
         """The part of `led` in which this node has applied all commits of earlier leaders."""
         self._role_changes: dict[int, asyncio.Future[None]] = {}
@@ -541,6 +543,8 @@ class Partitions:
         self.on_lead()
         for queue in self.machines[partition].queues():
             self._on_ready(queue, partition)
+        if self.machines[partition].workflows.usages.queues:
+            self.on_workflows(self.machines[partition])
 
     def _update_occupied(self, partition: int, machine: QueueMachine) -> None:
         if machine.messages_held:
@@ -566,5 +570,7 @@ class Partitions:
                 self._on_ready(queue, partition)
             if machine.awaited or machine.cancelled_later or machine.lifted:
                 self.on_ended(machine)
+            if machine.workflows.usages.queues:
+                self.on_workflows(machine)
         for queue, messages in machine.take_orphaned():
             self._on_orphaned(queue, partition, messages)

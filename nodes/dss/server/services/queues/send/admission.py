@@ -35,8 +35,9 @@ from dss.server.core.queues.commands import (
     SendWithOptions,
 )
 from dss.server.core.queues.machine import QueueMachine
-from dss.server.core.queues.sizes import send_memory
+from dss.server.core.queues.sizes import messages_memory, send_memory
 from dss.server.core.queues.task_lookup import look_up
+from dss.server.core.queues.workflows.commands import RecordSteps, SendChildren, SignalRun
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.capacity import Capacity, Report
 from dss.server.services.queues.record_budget import RecordBudget, stores_result
@@ -95,6 +96,8 @@ class Admission:
         Implements engine.ports.Admission.
         """
         if not isinstance(command, (Send, SendBodies, SendWithOptions, Restore)):
+            if isinstance(command, (RecordSteps, SignalRun, SendChildren)):
+                return self._check_run(group, command)
             if type(command) is RestoreRecords:
                 return self._records.refusal(group_partition(GroupId(group)))
             return self._check_redrive(group, command) if type(command) is Redrive else None
@@ -122,6 +125,42 @@ class Admission:
                 if not _adds_data(self._partitions.machines.get(partition), command):
                     return None
                 return self._refusal(report, resource, command.queue)
+        return None
+
+    def _check_run(
+        self, group: int, command: RecordSteps | SignalRun | SendChildren
+    ) -> Result | None:
+        """Admit the work of existing runs for longer than sends, because it lets them end.
+
+        New children stop when a node is full. Other work may use the overdraft of small queues.
+        """
+        if (error := self._doubt(group)) is not None:
+            return error.status, error.body()
+        partition = group_partition(GroupId(group))
+        has_children = False
+        if isinstance(command, RecordSteps):
+            has_children = command.gather is not None and bool(command.gather.parts)
+            added = command.size
+        elif isinstance(command, SignalRun):
+            added = command.entry.size
+        else:
+            has_result = self._capacity.has_tight_records() and any(
+                map(stores_result, command.messages)
+            )
+            if has_result and (refusal := self._records.refusal(partition)):
+                return refusal
+            added = messages_memory(command.messages)
+        for report in _tight(self._capacity.reports(), added) if added else ():
+            if (
+                report.node_id not in self._replicas(partition)
+                or report.node_id in self.left_behind
+            ):
+                continue
+            for resource, usage in (("memory", report.memory), ("disk", report.disk)):
+                if _has_capacity(usage, 0, added) and not (has_children and usage.free < added):
+                    continue
+                if resource == "memory" or not self._has_disk_quorum(partition, "", added):
+                    return self._refusal(report, resource, command.queue)
         return None
 
     def _has_disk_quorum(self, partition: int, queue: str, added: int) -> bool:

@@ -40,7 +40,14 @@ from dss.server.services.queues.replicas.reconcile import submit_configure
 from dss.server.services.queues.scheduler import AnySend, Scheduler
 from dss.server.services.queues.send.queue_limits import QueueLimits, has_limits
 from dss.server.services.queues.send.unique_tasks import UniqueTasks
-from dss.server.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
+from dss.server.services.queues.types import (
+    AnyMessage,
+    Outcome,
+    SentRange,
+    as_kind,
+    partition_key,
+    with_delivery_options,
+)
 
 STICKY_MESSAGES: Final = 100
 """Messages without a key all go to one "sticky" partition. After this many, the sender may switch
@@ -346,13 +353,6 @@ class Sender:
         return "node" not in body or not self._partitions.has_all
 
 
-def _with_options(message: AnyMessage) -> MessageWithOptions:
-    if isinstance(message, MessageWithOptions):
-        return message
-    delay_ms = message.delay_ms
-    return MessageWithOptions(msgspec.structs.replace(message, delay_ms=0), delay_ms=delay_ms)
-
-
 def _has_unique_id(messages: Sequence[AnyMessage]) -> bool:
     return MessageWithOptions in map(type, messages) and any(
         [one.unique_id for one in messages if type(one) is MessageWithOptions]  # noqa: C419 - faster
@@ -382,7 +382,7 @@ def _command(
     if MessageWithOptions not in kinds:
         return Send(entry.name, entry.incarnation, items)
     if len(kinds) > 1:
-        items = tuple(map(_with_options, items))
+        items = tuple(map(with_delivery_options, items))
     kind = SendUnique if any(map(_unique_id, items)) else SendWithOptions
     return kind(entry.name, entry.incarnation, items)
 

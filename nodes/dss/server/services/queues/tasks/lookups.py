@@ -65,6 +65,7 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
     rank: Rank = ()
     has_unindexed: bool = False
     """True if the queue has messages without a task id here, which only a search finds."""
+    is_run: bool = False
 
     @property
     def is_known(self) -> bool:
@@ -345,6 +346,7 @@ def stored_of(partition: int, found: Found, has_unindexed: bool = False) -> Stor
     return Stored(
         None, "", found.outcome, found.ended_at_ms, found.moved_to, partition, found.sequence,
         found.key, found.framework, found.name, found.record, None, found.rank, has_unindexed,
+        found.is_run,
     )  # fmt: skip
 
 

@@ -1,0 +1,143 @@
+"""The commands in the partition of a gather's children: sending them, and closing their link."""
+
+from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
+from dss.server.core.machine import Result
+from dss.server.core.queues.cancellations import Cancellations
+from dss.server.core.queues.commands import (
+    BulkResult,
+    Cancelled,
+    CancelTasks,
+    Redrive,
+    SendWithOptions,
+)
+from dss.server.core.queues.dead_letters import DeadLetters
+from dss.server.core.queues.partition import DONE, ROW_EFFORT, problem
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.sends import Sends
+from dss.server.core.queues.workflows import runs
+from dss.server.core.queues.workflows.commands import CloseLink, SendChildren, SweepLink
+from dss.server.core.queues.workflows.parents import BACKUP_RUNNING
+from dss.server.core.queues.workflows.runs import Link
+
+
+class Children(Sends, DeadLetters, Cancellations):
+    """The handlers of `SendChildren`, `SweepLink` and `CloseLink`."""
+
+    def _send_children(self, command: SendChildren) -> Result:
+        workflows, gather_id = self.workflows, command.gather_id
+        if command.fence < workflows.lowest_fence(gather_id):
+            text = "the children may have ended since the sender has last checked"
+            return problem(409, "stale_fence", text, fence=workflows.closures)
+        queue = self._queues.get(command.queue)
+        if queue is not None and queue.incarnation != command.incarnation:
+            queue = None
+        if queue is None and command.end_as is None:
+            return self._wrong_incarnation(command)
+        link = self._link_for(command)
+        if command.round < link.round:
+            return 200, Cancelled()
+        self.effort += len(command.indexes)
+        unsent = [at for at, index in enumerate(command.indexes) if not link.states[index]]
+        place = runs.place_of(link.queues, command.queue, command.incarnation)
+        for index in map(command.indexes.__getitem__, unsent):
+            link.states[index], link.places[index] = runs.UNFINISHED, place
+        link.unfinished += len(unsent)
+        keys = [runs.child_key(gather_id, index) for index in command.indexes]
+        if queue is not None and (command.round or command.may_exist):
+            may_redrive = command.end_as is None
+            unsent = [at for at in unsent if not self._adopt(queue, keys[at], may_redrive)]
+        if command.end_as is None:
+            self._send_new(command, unsent)
+            return 200, Cancelled()
+        for position in unsent:
+            workflows.end_child(command.queue, keys[position], command.end_as, command.reason)
+        if queue is None or command.end_as != "cancelled":
+            return 200, Cancelled()
+        pairs = zip(command.indexes, keys, strict=True)
+        unfinished = [key for index, key in pairs if link.states[index] == runs.UNFINISHED]
+        rows = [row.sequence for key in unfinished for row in queue.messages.with_key(key)]
+        return self._cancel_tasks(CancelTasks(queue.name, tuple(rows)))
+
+    def _link_for(self, command: SendChildren) -> Link:
+        """Return the command's link for writing, in the command's round unless that is over."""
+        workflows = self.workflows
+        if command.gather_id not in workflows.links.items:
+            new = Link(
+                command.queue, bytearray(), 0, command.parent, states=bytearray(command.total),
+                places=bytearray(command.total), queues=[],
+                fence=workflows.lowest_fence(command.gather_id), round=command.round,
+            )  # fmt: skip
+            workflows.add_link(command.gather_id, new)
+        link = workflows.edit_link(command.gather_id)
+        # `dss queue restore` gives a run another message.
+        has_moved = link.parent.address != command.parent.address
+        if has_moved or command.round > link.round:
+            self._store_outcomes()  # They belong to the earlier round.
+            link.parent, link.round, link.unfinished = command.parent, command.round, 0
+            link.states = link.states.translate(runs.KEEP_SUCCESSES)
+            workflows.note_link(command.gather_id, is_urgent=True)
+        return link
+
+    def _adopt(self, queue: Queue, key: bytes, may_redrive: bool) -> bool:
+        """Return True if the queue has a child already, or has got it back by a redrive."""
+        self.effort += ROW_EFFORT
+        holder = self._queues.get(queue.settings.dead_letter_queue or "")
+        places = [(queue, queue.dead), *([(holder, holder.messages)] if holder else [])]
+        for owner, index in places if may_redrive else ():
+            if next(queue.messages.with_key(key), None) is None:
+                letters = [letter.sequence for letter in index.with_key(key)]
+                if letters:
+                    self._redrive(Redrive(owner.name, (letters[-1],)))
+        return next(queue.messages.with_key(key), None) is not None
+
+    def _send_new(self, command: SendChildren, positions: list[int]) -> None:
+        if not positions:
+            return
+        for images in self.workflows.images.values():
+            if images.through is None:
+                images.children.append((self._sequence + 1, len(positions)))
+        messages = tuple([command.messages[position] for position in positions])
+        status, body = self._send_with_options(
+            SendWithOptions(command.queue, command.incarnation, messages)
+        )
+        assert status == 200, body
+
+    def has_lost_children(self, link: Link) -> bool:
+        """Return True if a link may have unfinished children in a queue that was deleted."""
+        return bool(link.unfinished) and not all(self.has_queue(*each) for each in link.queues)
+
+    def _sweep_link(self, command: SweepLink) -> Result:
+        link = self.workflows.links.get(command.gather_id)
+        if link is None:
+            return 200, BulkResult(0)
+        lost = {at for at, each in enumerate(link.queues) if not self.has_queue(*each)}
+        count, index = 0, -1
+        while (
+            count < SWEEP_ITEMS_MAX and (index := link.states.find(runs.UNFINISHED, index + 1)) >= 0
+        ):
+            if link.places[index] in lost:
+                name, key = (
+                    link.queues[link.places[index]][0],
+                    runs.child_key(command.gather_id, index),
+                )
+                self.workflows.end_child(name, key, "deleted", f"queue {name!r} was deleted")
+                count += 1
+        self.effort += ROW_EFFORT * count + len(link.states) // ROW_EFFORT
+        return 200, BulkResult(count, more=count == SWEEP_ITEMS_MAX)
+
+    def _close_link(self, command: CloseLink) -> Result:
+        workflows, gather_id = self.workflows, command.gather_id
+        self._store_outcomes()
+        link = workflows.links.get(gather_id)
+        if link is None or link.parent.address != command.parent.address:
+            return DONE
+        is_needed = link.unfinished or link.has_failures or link.last_page != command.last_page
+        if command.last_page is not None and is_needed:
+            return DONE
+        # Only a link that was created after a backup's begin has the image None.
+        if any(
+            images.links.get(gather_id, b"") is not None for images in workflows.images.values()
+        ):
+            return BACKUP_RUNNING
+        self._drop_entries(workflows.close_link(gather_id))
+        return DONE
