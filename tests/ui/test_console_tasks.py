@@ -228,6 +228,29 @@ def test_schedule__shows_its_last_outcome_and_runs_now(console, client, tmp_path
     client.queue("cron").delete()
 
 
+def test_stored_schedules__are_listed_in_pages_and_can_be_paused_and_run(console, client, tmp_path):
+    worker = Worker(client, queue="tenants")
+    report = worker.task("report")(print)
+    for name in [HTML, *(f"tenant-{number:02}" for number in range(55))]:
+        worker.schedules.set(name, report.prepare(name), "@yearly", timezone="Europe/Berlin")
+    console.open("schedules?queue=tenants", "client")
+    card = console.card("Stored schedules")
+    expect(card.get_by_role("row").filter(has_text=HTML)).to_contain_text("@yearly Europe/Berlin")
+    console.button("Next", card).click()
+    row = console.row("tenant-54")
+    console.button("Pause", row).click()
+    expect(row).to_contain_text("Paused")
+    assert worker.schedules.get("tenant-54").paused
+    console.confirm("Run now", row)
+    expect(row).to_contain_text("your run")
+    assert [message.body["args"] for message in client.queue("tenants").peek()] == [["tenant-54"]]
+    console.check_widths(tmp_path / "stored")
+    console.button("Resume", row).click()
+    expect(console.button("Pause", row)).to_be_visible()
+    assert not worker.schedules.get("tenant-54").paused
+    client.queue("tenants").delete()
+
+
 def test_run_now__needs_the_right_to_send_and_a_marker_of_that_queue(console, client):
     marker = {"run_s": 1, "handled": True, "cron": "@daily", "queue": "team/a", "request": "{}"}
     markers = {f"dss/schedules/team/{queue}/x": marker | {"name": f"in-{queue}"} for queue in "ab"}

@@ -41,6 +41,7 @@ CLIENT_SECTIONS: Final = {
         "report_progress", "Retry", "Snooze", "Reject",
         "TaskFailed", "TaskGone", "PreparedCall",
     ),
+    "Stored schedules": ("Schedules", "StoredSchedule"),
     "Caching": ("Cache", "Entry", "cached"),
 }  # fmt: skip
 """The exports of `dss.client` by topic. All other exports must be exceptions."""

@@ -21,6 +21,6 @@ Tools that both sides use:
 * `websocket.py`, `sockets.py`, `trust.py`: WebSocket framing, socket progress, and TLS trust rules.
 * `backoff.py`, `clock.py`, `tasks.py`: retry delays, the lease clock, and background tasks.
 * `init_process.py`: the duties of a container's process 1.
-* `cron_steps.py`: finds the steps of a cron expression that cannot mean what they say.
+* `cron.py`, `cron_steps.py`: the run times of a cron expression, and its steps that cannot work.
 * `escapes.py`, `redaction.py`: keep control characters and secrets out of logs and errors.
 """

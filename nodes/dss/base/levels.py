@@ -85,11 +85,14 @@ UNNAMED_HOLDS_LEVEL: Final = 8
 """The lowest feature level at which lock requests without an `owner` never share a hold."""
 BACKUP_MARKS_LEVEL: Final = 8
 """The lowest feature level at which a backup can mark a partition (core/queues/marks.py)."""
+SCHEDULES_LEVEL: Final = 8
+"""The lowest feature level at which a partition stores schedules."""
 TASK_RECORDS_LEVEL: Final = 8
 """The lowest feature level at which a partition indexes task ids, and keeps ended records."""
 
 LEVELS: Final[dict[int, str]] = {
     8: "locks: an acquire without an `owner` is not re-entrant; queues: a backup keeps the work "
-    "that moves between partitions while it runs; tasks: ids, results and at-most-once leases",
+    "that moves between partitions while it runs, and stored schedules; "
+    "tasks: ids, results and at-most-once leases",
 }
 """The features that each level adds. Every level above SERVED_LEVEL_MIN must have an entry."""

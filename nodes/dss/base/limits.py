@@ -417,6 +417,16 @@ SWEEP_WAIT_MS: Final = 600_000
 TASK_SEARCH_MS: Final = 20_000
 """How long a node searches a queue and its history for the id of a Celery, Dramatiq or Django task.
 """
+SCHEDULES_MAX: Final = 250_000
+"""The stored schedules of one queue in one partition. Each change moves part of a sorted list."""
+SCHEDULE_BYTES_MAX: Final = 16 * KIB
+"""The body, key and headers of a stored schedule's message, which every replica holds in memory."""
+SCHEDULES_PAGE_MAX: Final = 200
+"""A page of stored schedules includes their messages, so it can have about 3 MiB."""
+CRON_CHARS_MAX: Final = 256
+"""The cron expression of a stored schedule is long enough to list every minute of an hour."""
+TIMEZONE_CHARS_MAX: Final = 64
+"""The longest name in the time zone database has about half as many characters."""
 HEADERS_MAX: Final = 32
 """Message headers are meant for metadata, such as trace ids and types. Data belongs in the body."""
 HEADER_CHARS_MAX: Final = 1_024

@@ -38,6 +38,7 @@ from dss.cli.demo.parser import add_demo
 from dss.cli.locks.parser import add_lock
 from dss.cli.migration.parser import add_migration
 from dss.cli.queues.parser import add_queue
+from dss.cli.queues.schedule_parser import add_schedule
 from dss.cli.queues.task_parser import add_task
 from dss.cli.queues.worker_parser import add_worker
 from dss.cli.recovery.parser import add_recover
@@ -232,6 +233,7 @@ def build_parser() -> argparse.ArgumentParser:
     add_lock(commands)
     add_queue(commands)
     add_task(commands)
+    add_schedule(commands)
     add_cache(commands)
     add_worker(commands)
     add_administration(commands)

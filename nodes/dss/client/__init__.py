@@ -52,6 +52,7 @@ from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.progress import report_progress
+from dss.client.worker.stored_schedules import Schedules, StoredSchedule
 from dss.client.worker.worker import Task, Worker
 
 __all__ = [
@@ -59,9 +60,10 @@ __all__ = [
     "DeadLetter", "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held",
     "Indeterminate", "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message",
     "NewMessage", "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue",
-    "Rate", "Reject", "Result", "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall",
-    "TaskFailed", "TaskGone", "TaskState", "TaskStatus", "TooLarge", "Unauthenticated",
-    "Unavailable", "Worker", "WrongRole", "cached", "clock_s", "connect", "report_progress",
+    "Rate", "Reject", "Result", "Retry", "RwLock", "Schedules", "Session", "Snooze",
+    "StoredSchedule", "Task", "TaskCall", "TaskFailed", "TaskGone", "TaskState", "TaskStatus",
+    "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "cached", "clock_s",
+    "connect", "report_progress",
 ]  # fmt: skip
 
 escapes.escape_client_logs()

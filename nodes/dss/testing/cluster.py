@@ -141,6 +141,9 @@ class Cluster:
                 kept.get(key) != settings.get(key) for key in _IMMUTABLE_SETTINGS
             ):
                 self._request(_QUEUE, "DELETE", path)
+        for schedule in list(self._items(_QUEUE, "/v1/queues:schedules")):
+            path = f"{_queue_path(schedule['queue'])}/schedule/delete"
+            self._request(_QUEUE, "POST", path, {"name": schedule["name"]})
         self._empty_queues()
         # A queue's dead-letter queue must exist first.
         for path, settings in self._initial_queues.items():

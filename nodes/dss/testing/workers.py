@@ -18,11 +18,11 @@ from dss.client.queues.consumer import reason_of
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.reports import Failure
-from dss.client.worker.schedules import Schedule
 from dss.testing.delays import DelaySkipper, Skip, count_chosen_delays
 from dss.testing.failures import caused_by, failures_of_children, reported_error, take_failures
 from dss.testing.isolation import check_isolated
 from dss.testing.outboxes import OutboxMonitor
+from dss.testing.schedules import send_runs
 
 _POLL_S: Final = 0.01
 _FORCE_AFTER_S: Final = 2.0
@@ -96,7 +96,8 @@ def run_until_empty(
             of the task's own exception, which is its `__cause__`.
         skip: which delays end as soon as no task can run: the "backoffs" after errors, or "all",
             which adds those that your code has chosen, with `delay`, `at`, `Retry` or `Snooze`.
-        schedules: the names of schedules to send once, now. With True, all run by the clock.
+        schedules: the names of schedules to send once, now. With True, the worker's own run
+            by the clock, as stored ones always do.
 
     Example:
         worker = Worker(client)
@@ -121,25 +122,6 @@ def run_until_empty(
     return None
 
 
-def _schedules_named(worker: WorkerBase[Any], names: bool | Sequence[str]) -> list[Schedule]:
-    """Return the schedules to send once, or raise Invalid if the worker would not run one."""
-    if isinstance(names, bool):
-        return []
-    found = []
-    for name in [names] if isinstance(names, str) else names:
-        if not isinstance(name, str) or name not in worker._schedules:
-            known = ", ".join(worker._schedules) or "none"
-            raise Invalid(f"this worker has no schedule {name!r:.100}; it has: {known}")
-        schedule = worker._schedules[name]
-        if schedule.task.queue not in worker.queues:
-            raise Invalid(
-                f"schedule {name!r} sends to the queue {schedule.task.queue!r}, from which this "
-                "worker does not receive: add it to `queues`"
-            )
-        found.append(schedule)
-    return found
-
-
 class _Monitor:
     """Observes a worker's queues during one run."""
 
@@ -161,7 +143,7 @@ class _Monitor:
         self._check = check
         self._skips_nothing = skip == "nothing"
         self._skipper = DelaySkipper(skip, timeout_s, only_backoffs=not delayed)
-        self._schedules = _schedules_named(worker, schedules)
+        self._schedules = schedules
         self._outboxes = OutboxMonitor(worker)
         self._dead_before: dict[str, int] = {}
         self._timeout_text: str | None = None
@@ -173,8 +155,7 @@ class _Monitor:
         await _check_clock()
         stats = await self._stats(client)
         self._dead_before = {name: each["dead_lettered"] for name, each in stats.items()}
-        for schedule in self._schedules:
-            await schedule.task._send(schedule.body, client)
+        await send_runs(self._worker, self._schedules, client)
         await self._outboxes.drain(client)
 
     async def until_empty(self, client: Client) -> None:

@@ -79,6 +79,18 @@ def test_schedules__run_only_on_request(client, monkeypatch):
     assert started == ["often", "rare"]
 
 
+def test_stored_schedule__runs_on_request_and_ends_with_a_reset(running, client):
+    worker, reports = sync.Worker(client), []
+    report = worker.task("report")(lambda kind: reports.append(kind))
+    worker.schedules.set("acme", report.prepare("stored"), NEVER)
+    run_until_empty(worker, schedules=["acme"])
+    assert reports == ["stored"]
+    running._initial_queues["/v1/queues/tasks"] = running._settings("/v1/queues/tasks")
+    running.reset()  # It keeps that queue, as if a fixture had created it.
+    del running._initial_queues["/v1/queues/tasks"]
+    assert (stats(client)["ready"], list(worker.schedules.list())) == (0, [])
+
+
 def test_worker_with_a_health_probe__does_not_need_its_port(client):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         worker = sync.Worker(client, health=taken.getsockname()[1])

@@ -61,6 +61,9 @@ HEARTBEAT = {"worker": "w", "framework": "worker", "slots": 1}
 DELIVERY = {"id": "0-1", "deliveries": 1}
 RESULTS = "cache.read on dss/results/, which no scope here has"
 TASK = {"id": "0-1", "by": "message"}
+SCHEDULE = {"name": "a"}
+NEW_SCHEDULE = SCHEDULE | {"cron": "@yearly", "body_text": "1"}
+SCHEDULE_CHANGES = ("pause", "resume", "run", "delete")
 RECEIPT = {"receipt": "0-1-1"}
 BATCH = ["own/first", NAME]
 ON_ANY_NAME = (
@@ -126,6 +129,11 @@ ROUTES = {
     "PATCH /v1/queues/{name}/key": ("queue.manage", {"key": "a"}),
     "POST /v1/queues/{name}/key/purge": ("queue.manage", {"key": "a"}),
     "POST /v1/queues/{name}/purge": ("queue.manage", None),
+    "PUT /v1/queues/{name}/schedule": ("queue.send", NEW_SCHEDULE),
+    **{f"POST /v1/queues/{{name}}/schedule/{op}": ("queue.send", SCHEDULE)
+       for op in SCHEDULE_CHANGES},
+    **{f"GET /v1/queues{path}": ("queue.describe", None) for path in (
+        "/{name}/schedule?name=a", "/{name}/schedules", ":schedules?queue_prefix=NAME")},
     "GET /v1/queues:workers?queue=NAME": ("queue.describe", None),
     **{f"GET /v1/queues:{one}?queue=NAME": ("queue.peek", None) for one in ("running", "finished")},
     "POST /v1/queues/{name}/heartbeat": ("queue.receive", HEARTBEAT),
@@ -195,6 +203,10 @@ STREAMS = {
         ("cancel", "queue.receive", {"request": 1}),
         *((op, "queue.receive", QUEUE | RECEIPT) for op in SETTLEMENTS),
         ("pause", "queue.receive", QUEUE | {"duration_ms": 1}),
+        ("schedule.set", "queue.send", QUEUE | NEW_SCHEDULE),
+        *((f"schedule.{op}", "queue.send", QUEUE | SCHEDULE) for op in SCHEDULE_CHANGES),
+        ("schedule.get", "queue.describe", QUEUE | SCHEDULE),
+        ("schedule.list", "queue.describe", QUEUE),
         ("queue.overrides", "queue.peek", QUEUE),
         ("key.stats", "queue.peek", QUEUE | {"key": "a"}),
         *((op, "queue.manage", QUEUE | {"key": "a"}) for op in ("key.change", "key.purge")),

@@ -86,7 +86,15 @@ queue send TEXT TEXT TEXT
 queue drop TEXT --contains TEXT-other --yes
 queue redrive TEXT
 queue purge TEXT --yes
+schedule set TEXT TEXT --cron @yearly --task TEXT --key TEXT
+schedule set TEXT TEXT --cron TEXT
+schedule show TEXT TEXT
+schedule pause TEXT TEXT
+schedule resume TEXT TEXT
+schedule run TEXT TEXT
+schedule list
 queue schedules TEXT
+schedule delete TEXT TEXT
 queue delete TEXT --yes
 queue show TEXT
 """.strip().splitlines()
@@ -190,6 +198,6 @@ def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentP
 
 def test_list_of_commands__is_complete() -> None:
     covered = {" ".join(line.split()[:2]) for line in COMMANDS} | NOT_RUN
-    for group in ("lock", "queue", "task", "cache"):
+    for group in ("lock", "queue", "task", "schedule", "cache"):
         parsers = subcommands(subcommands(build_parser())[group])
         assert {f"{group} {name}" for name in parsers} <= covered

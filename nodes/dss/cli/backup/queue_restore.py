@@ -6,7 +6,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import batched, islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -31,6 +31,8 @@ from dss.server.services.queues.admin.restore import (
 from dss.server.storage.manifest import digest
 
 BATCH_BYTES: Final = BODY_BYTES_MAX // 2
+BATCH_SCHEDULES: Final = 48
+"""So many schedules of the largest size fit into a request."""
 ROUND_POSITIONS: Final = 2**36
 """With --again, positions start at the next multiple of this, so the partitions skip nothing."""
 
@@ -77,6 +79,7 @@ def restore(args: argparse.Namespace) -> int:
         records_added = (
             _send_records(saved, target, status, total + history, args.again) if records else 0
         )
+        schedules, schedules_added = _send_schedules(saved, target, status)
     except CliError as error:
         advice = "To resume, run the command again" + (" without --again" if args.again else "")
         message = f"the restore of {name!r} is incomplete: {error}. {advice}"
@@ -84,6 +87,7 @@ def restore(args: argparse.Namespace) -> int:
     counts = {"messages": total - dead, "dead": dead, "added": added, "skipped": total - added}
     counts |= {"cancelled": cancelled, "history": history, "history_added": history_added}
     counts |= {"records": records, "records_added": records_added}
+    counts |= {"schedules": schedules, "schedules_added": schedules_added}
     lines = [
         f"in {backup}: messages {total - dead:,}, dead letters {dead:,}",
         f"restored {added:,} into {name}",
@@ -100,6 +104,8 @@ def restore(args: argparse.Namespace) -> int:
         lines.append(f"outcomes and results: restored {records_added:,} of {records:,} records")
     if records_added < records:
         lines.append("The others have expired, or the queue still has them or got them earlier")
+    if schedules:
+        lines.append(_describe_schedules(schedules, schedules_added, is_copy=name != args.queue))
     if status.position and not args.again:
         lines.append("To repeat what an earlier run has restored, add --again")
     summary = {"queue": name, "backup": backup, **counts, "different_settings": different}
@@ -230,6 +236,26 @@ def _send_records(
     batches = _batches(_with_progress(saved.records(after), "task records restored"), encode)
     results = (target.add_records(status.incarnation, batch.messages) for batch in batches)
     return sum(result.records_added for result in results)
+
+
+def _send_schedules(
+    saved: SavedQueue, target: TargetQueue, status: RestoreStatus
+) -> tuple[int, int]:
+    """Send the stored schedules. Return their number, and how many of them were added."""
+    schedules = _with_progress(saved.schedules(), "schedules restored")
+    if target.name != saved.entry.name:  # The original queue may still send the same runs.
+        schedules = (replace(schedule, paused=True) for schedule in schedules)
+    total = added = 0
+    for batch in batched(schedules, BATCH_SCHEDULES, strict=False):
+        total += len(batch)
+        added += target.add_schedules(status.incarnation, batch).schedules_added
+    return total, added
+
+
+def _describe_schedules(total: int, added: int, *, is_copy: bool) -> str:
+    paused = ", paused (dss schedule resume)" if is_copy and added else ""
+    others = ". The queue has the others" if added < total else ""
+    return f"stored schedules: restored {added:,} of {total:,}{paused}{others}"
 
 
 def _batches[Item: SavedMessage | SavedRecord](

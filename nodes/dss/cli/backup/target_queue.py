@@ -13,6 +13,7 @@ from dss.base.escapes import escape_controls
 from dss.base.limits import CACHE_TTL_MS_MIN
 from dss.cli.common.http import CliError, HttpClient, Problem, query, segment
 from dss.server.core.queues.commands import KeySettings, QueueSettings
+from dss.server.core.queues.schedule_commands import Schedule
 from dss.server.services.queues.admin.restore import RestoreStatus
 from dss.server.storage.cache_files import SavedValue
 
@@ -65,6 +66,10 @@ class TargetQueue:
     def add_records(self, incarnation: int, records: Sequence[msgspec.Raw]) -> RestoreStatus:
         """Store a batch of encoded `SavedRecord`s."""
         return self._retry(partial(self._post, incarnation=incarnation, records=records))
+
+    def add_schedules(self, incarnation: int, schedules: Sequence[Schedule]) -> RestoreStatus:
+        """Store those of the schedules whose names the queue does not have."""
+        return self._retry(partial(self._post, incarnation=incarnation, schedules=schedules))
 
     def add_chunk(self, chunk: SavedValue) -> None:
         """Store a part of a large message in the cache, unless its key exists."""

@@ -1,4 +1,4 @@
-"""`dss queue`, `dss task` and `dss worker`.
+"""`dss queue`, `dss task`, `dss schedule` and `dss worker`.
 
 `parser.py` defines the arguments of each `dss queue` command, and names the function that runs it.
 `task_parser.py` and `worker_parser.py` do the same for `dss task` and `dss worker`.
@@ -18,6 +18,10 @@
 * `worker.py`: imports a `Worker`, and runs it.
 * `reloader.py`, `source_changes.py`: restart that worker when its code changes.
 * `worker_health.py`: `dss worker-health`, which probes a running worker.
+
+`dss schedule`:
+
+* `schedule_parser.py`, `schedules.py`: the commands for stored schedules.
 
 Shared:
 

@@ -27,6 +27,7 @@ from dss.cli.common.options import (
     size,
 )
 from dss.cli.queues.rates import rate_or_empty
+from dss.cli.queues.schedule_parser import add_schedule_prefix
 from dss.cli.queues.task_parser import add_cancel_wait, add_search, add_task_id
 from dss.cli.queues.times import retention_or_empty
 
@@ -83,8 +84,8 @@ _COMMANDS = {
                  "It counts the attempts since the queue nodes started, and lists the latest, "
                  "with the tasks that were cancelled before they started. To search older tasks, "
                  "use `dss task history`."),
-    "schedules": ("tasks:schedules", "list the schedules of Worker and Django tasks",
-                  "A schedule is overdue if no worker has sent its next run."),
+    "schedules": ("tasks:schedules", "list the stored schedules, and those of workers",
+                  "A schedule is overdue if its next run is more than a minute late."),
     "purge": ("admin:purge", "delete all messages that are not leased",
               "Dead letters are kept. With --dead, only the dead letters are deleted. A queue's "
               "history keeps the deleted messages."),
@@ -120,6 +121,7 @@ def add_queue(commands: Commands) -> None:
     _add_send_arguments(parsers["send"])
     _add_consumer_arguments(parsers)
     _add_admin_arguments(parsers)
+    add_schedule_prefix(parsers["schedules"])
     _add_restore(queue)
 
 

@@ -52,20 +52,23 @@ from dss.client.sync.cache import Cache
 from dss.client.sync.locks import Election, Held, LockHandle, RwLock, Session
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.sync.queues import Queue
+from dss.client.sync.schedules import Schedules
 from dss.client.sync.worker import Consumer, Task, Worker
 from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.progress import report_progress
+from dss.client.worker.stored_schedules import StoredSchedule
 
 __all__ = [
     "Cache", "Cancellations", "Client", "Closed", "Conflict", "Consumer", "CorruptData",
     "DeadLetter", "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Held",
     "Indeterminate", "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message",
     "NewMessage", "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue",
-    "Rate", "Reject", "Result", "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall",
-    "TaskFailed", "TaskGone", "TaskState", "TaskStatus", "TooLarge", "Unauthenticated",
-    "Unavailable", "Worker", "WrongRole", "connect", "report_progress",
+    "Rate", "Reject", "Result", "Retry", "RwLock", "Schedules", "Session", "Snooze",
+    "StoredSchedule", "Task", "TaskCall", "TaskFailed", "TaskGone", "TaskState", "TaskStatus",
+    "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "connect",
+    "report_progress",
 ]  # fmt: skip
 
 

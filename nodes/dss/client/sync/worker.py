@@ -15,6 +15,7 @@ from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import Cancellations, TaskStatus
 from dss.client.sync.loop_thread import LoopThread
+from dss.client.sync.schedules import Schedules
 from dss.client.worker.base import WorkerBase, log_to_terminal
 from dss.client.worker.lookups import Lookup, worker_lookup
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
@@ -223,6 +224,11 @@ class Worker(WorkerBase[BlockingClient]):
     def cancel(self, task_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
         """Do as `Task.cancel` for a call of any of the worker's tasks."""
         return self.connected().run(lambda inner: worker_lookup(self, task_id, inner).cancel(wait))
+
+    @property
+    def schedules(self) -> Schedules:
+        """The schedules that the cluster stores, which any process can change at run time."""
+        return Schedules(self)
 
     def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`. Log to stderr unless logging is set up."""

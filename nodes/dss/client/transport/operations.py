@@ -200,6 +200,19 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "task.history": Operation(
         "GET", _QUEUE + "/tasks/history", idempotent=True, codec=http_codecs.QUERY
     ),
+    "schedule.set": Operation("PUT", _QUEUE + "/schedule", idempotent=True),
+    "schedule.get": Operation(
+        "GET", _QUEUE + "/schedule", idempotent=True, codec=http_codecs.QUERY
+    ),
+    "schedule.list": Operation(
+        "GET", _QUEUE + "/schedules", idempotent=True, codec=http_codecs.QUERY
+    ),
+    "schedule.pause": Operation("POST", _QUEUE + "/schedule/pause", idempotent=True),
+    "schedule.resume": Operation("POST", _QUEUE + "/schedule/resume", idempotent=True),
+    "schedule.run": Operation("POST", _QUEUE + "/schedule/run"),
+    "schedule.delete": Operation(
+        "POST", _QUEUE + "/schedule/delete", idempotent=True, deletes=True
+    ),
     "dead.list": Operation("GET", _QUEUE + "/dead", idempotent=True, codec=http_codecs.QUERY),
     "dead.redrive": Operation("POST", _QUEUE + "/dead/redrive", wait_ms=SWEEP_WAIT_MS),
     "dead.drop": Operation("POST", _QUEUE + "/dead/drop", wait_ms=SWEEP_WAIT_MS),

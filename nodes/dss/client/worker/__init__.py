@@ -25,7 +25,7 @@ Sending tasks:
 * `thread_sends.py`: lets `def` tasks use the asyncio `Task.send` and `Task.result`.
 * `outbox/`: sends calls in database transactions, and relays them after the commit.
 * `schedules.py`: enqueues each run of a periodic task once, however many workers there are.
-* `cron.py`: computes the run times of a cron expression.
+* `stored_schedules.py`: manages the schedules that the cluster stores and runs.
 
 Running tasks:
 

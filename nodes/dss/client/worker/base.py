@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final, Unpack
 
 import msgspec
 
+from dss.base.cron import Cron
 from dss.base.errors import DssError, Invalid
 from dss.base.escapes import EscapingFormatter
 from dss.base.tasks import on_essential_failure
@@ -28,7 +29,6 @@ from dss.client.queues.settings import apply_settings
 from dss.client.worker.attempts import Attempt, current_attempt, with_task_id
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.child_schedules import ChildSchedules
-from dss.client.worker.cron import Cron
 from dss.client.worker.declared_settings import queues_to_configure
 from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.forced_stops import ForcedStop
@@ -42,7 +42,7 @@ from dss.client.worker.prepared_calls import prepare_call
 from dss.client.worker.processes import Parent, Processes
 from dss.client.worker.reports import Reporter
 from dss.client.worker.runner import WorkerContext, run_queues
-from dss.client.worker.schedules import Schedule, Schedulers
+from dss.client.worker.schedules import Schedule, Schedulers, check_schedule
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, SharedLeases, TimeLimit
 from dss.client.worker.task_leases import TaskLeases
@@ -212,10 +212,7 @@ class WorkerBase[C]:
                 f"schedule takes a function that @worker.task has decorated: {task!r:.60}"
             )
         name = task.name if name is None else name
-        if not isinstance(name, str) or not name:
-            raise Invalid(f"a schedule's name is a string, not {name!r:.60}")
-        if fixed := task._options.keys() & {"at", "delay", "dedup_id"}:
-            raise Invalid(f"schedule {name!r} decides when to send: remove the option {min(fixed)}")
+        check_schedule(name, task._options)
         if isinstance(args, str):
             raise Invalid(f"args is a list, not one str: [{args!r:.60}]")
         # Encoding the arguments now reports a bad one at the start, and not at the first run.

@@ -17,7 +17,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from datetime import UTC, datetime
@@ -27,6 +27,7 @@ import msgspec
 
 from dss.base.backoff import Backoff
 from dss.base.control_keys import SCHEDULES_PREFIX
+from dss.base.cron import ON_TIME_S, Cron, is_too_late
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import KIB
 from dss.base.names import fitting_key
@@ -39,12 +40,9 @@ from dss.client.json_text import json_text
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.new_messages import message_arguments
 from dss.client.queues.task_headers import task_headers
-from dss.client.worker.cron import Cron
 from dss.client.worker.sending import SendableTask
 
 PREFIX: Final = SCHEDULES_PREFIX
-ON_TIME_S: Final = 60.0
-"""A run is on time for this long. This is well within a queue's default `dedup_window`."""
 MARKER_WAIT_S: Final = 2.0
 """How long a read or write of the marker may take, because it delays the next run."""
 SLEEP_S_MAX: Final = 30.0
@@ -75,6 +73,14 @@ class Schedule(NamedTuple):
             return options, schedule.body, str(schedule.cron), schedule.catch_up_s
 
         return definition(self) == definition(other)
+
+
+def check_schedule(name: str, options: Mapping[str, Any]) -> None:
+    """Raise Invalid for a bad name, or for an option of a task that no schedule can have."""
+    if not isinstance(name, str) or not name:
+        raise Invalid(f"a schedule's name is a string, not {name!r:.60}")
+    if fixed := options.keys() & {"at", "delay", "dedup_id"}:
+        raise Invalid(f"schedule {name!r} decides when to send: remove the option {min(fixed)}")
 
 
 class _Marker(msgspec.Struct, frozen=True):
@@ -181,7 +187,7 @@ class Scheduler:
         schedule = self._schedule
         if run_s <= self._sent_s:
             return
-        if now_s - run_s > max(schedule.catch_up_s, ON_TIME_S):
+        if is_too_late(run_s, now_s, schedule.catch_up_s):
             _log.warning("schedule %r skips the missed run of %s", schedule.name, _text(run_s))
         else:
             digest = hashlib.sha256(schedule.name.encode()).hexdigest()

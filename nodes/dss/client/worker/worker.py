@@ -42,6 +42,7 @@ from dss.client.worker.processes import Parent
 from dss.client.worker.program_exit import exit_now, supervise_exit
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask, SendBody
 from dss.client.worker.stop_signals import stopped_by_signals
+from dss.client.worker.stored_schedules import Schedules
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
 from dss.client.worker.thread_sends import BlockingInThreads, BlockingSendMany, WorkerLoop
 
@@ -329,6 +330,11 @@ class Worker(LifespanWorker):
     async def cancel(self, task_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
         """Do as `Task.cancel` for a call of any of the worker's tasks."""
         return await worker_lookup(self, task_id, self.connected()).cancel(wait)
+
+    @property
+    def schedules(self) -> Schedules:
+        """The schedules that the cluster stores, which any process can change at run time."""
+        return Schedules(self, self.connected, self._sending_loop)
 
     async def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`, then shut down gracefully.

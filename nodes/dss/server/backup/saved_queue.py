@@ -40,6 +40,7 @@ from dss.server.core.queues.records import (
     Record,
     with_dead_headers,
 )
+from dss.server.core.queues.schedule_commands import Schedule
 from dss.server.core.queues.unix_clock import UnixClock
 from dss.server.core.restoring import loaded
 from dss.server.services.queues.admin.restore import SavedEntry, SavedMessage, SavedRecord
@@ -86,6 +87,12 @@ class SavedQueue:
     def records(self, after: int) -> Iterator[SavedRecord]:
         """Yield the ended records, always in the same order, with positions above `after`."""
         return self._read_partitions(partial(self._records, positions=count(after + 1)))
+
+    def schedules(self) -> Iterator[Schedule]:
+        """Yield the stored schedules."""
+        return self._read_partitions(
+            lambda _, machine, queue: iter(machine.schedules.tables.get(queue.name, ()))
+        )
 
     def _read_partitions[Item](
         self, read: Callable[[Part, QueueMachine, Queue], Iterator[Item]]

@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
+from dss.base.cron import Cron
 from dss.base.errors import Conflict, Forbidden, Unavailable
 from dss.client.worker import schedules
-from dss.client.worker.cron import Cron
 from dss.client.worker.schedules import Schedule, Scheduler, Schedulers, _Marker
 from helpers.instant_timers import instant
 

@@ -29,11 +29,13 @@ CACHE_KEYS_DELETED: Final = "cache_keys_deleted"
 CACHE_TAGS_INVALIDATED: Final = "cache_tags_invalidated"
 MESSAGES_WITHDRAWN: Final = "messages_withdrawn"
 QUEUE_PAUSED: Final = "queue_paused"
+SCHEDULE_CHANGED: Final = "schedule_changed"
+SCHEDULE_DELETED: Final = "schedule_deleted"
 TASK_CANCELLED: Final = "task_cancelled"
 RATE_LIMITED: Final = frozenset(
     (
         ACCESS_DENIED, CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED, MESSAGES_WITHDRAWN, QUEUE_PAUSED,
-        TASK_CANCELLED,
+        SCHEDULE_CHANGED, SCHEDULE_DELETED, TASK_CANCELLED,
     )
 )  # fmt: skip
 """The events that an application or a stranger can cause thousands of times per second."""

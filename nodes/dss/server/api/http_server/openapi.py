@@ -21,7 +21,7 @@ from dss.server.api.common.permissions import ANY_TOKEN
 from dss.server.api.common.problem import JSON_TYPE, PROBLEM_TYPE
 from dss.server.api.common.routes import ANY_MEDIA_TYPE, Route
 from dss.server.api.http_server.http_admission import is_controlled
-from dss.server.api.http_server.reference import cache, cluster, locks, queues, workers
+from dss.server.api.http_server.reference import cache, cluster, locks, queues, schedules, workers
 from dss.server.api.http_server.reference.catalog import routes_by_role
 from dss.server.api.http_server.reference.json_schemas import Schema, body_schemas, parameter_schema
 from dss.server.api.http_server.reference.model import (
@@ -39,6 +39,7 @@ OPERATIONS: Final = (
     locks.OPERATIONS
     | queues.OPERATIONS
     | workers.OPERATIONS
+    | schedules.OPERATIONS
     | cache.OPERATIONS
     | cluster.OPERATIONS
 )

@@ -14,6 +14,7 @@ The operations, each with its record and its handler:
 * task_results.py: a task's result, and who may read it.
 * tasks.py: promote, interrupt and heartbeat.
 * workers.py: list the workers and their tasks.
+* schedules.py: the stored schedules.
 * restore.py: restore a backup's messages.
 * ring.py: the placement of the partitions.
 

@@ -9,6 +9,7 @@ from dss.server.api.queues import (
     listing,
     messages,
     restore,
+    schedules,
     settings,
     settlements,
     stats,
@@ -30,6 +31,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     task_results.ROUTE,
     *tasks.ROUTES,
     *workers.ROUTES,
+    *schedules.ROUTES,
     *restore.ROUTES,
 )
 """In the order of `/openapi.json` and the manual."""

@@ -25,7 +25,11 @@ async def _restore(service: QueueService, route: Route, request: web.Request) ->
         batch = msgspec.msgpack.decode(await _read_batch(request), type=RestoreRequest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise field_error(str(error), "the body is not from `dss queue restore`") from error
-    return result_response(200, await service.restorer.restore(name, batch))
+    status = await service.restorer.restore(name, batch)
+    if batch.schedules:
+        added = await service.schedules.restore(await service.get(name), batch.schedules)
+        status = msgspec.structs.replace(status, schedules_added=added)
+    return result_response(200, status)
 
 
 async def _read_batch(request: web.Request) -> bytes:

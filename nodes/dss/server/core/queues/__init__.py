@@ -1,6 +1,6 @@
 """The replicated state machine of one queue partition, with at-least-once delivery.
 
-`QueueMachine` combines eleven classes over one state:
+`QueueMachine` combines these classes over one state:
 
 * `Partition` (`partition.py`): the state, and the transitions that all commands share.
 * `Sends` (`sends.py`): adds, withdraws and purges messages. `Restores` (`restores.py`) extends it,
@@ -10,6 +10,8 @@
 * `Cancellations` (`cancellations.py`): cancels messages, and holds a queue meanwhile.
 * `Retention` (`retention.py`): trims the ended records.
 * `Controls` (`controls.py`): pauses a queue or a key, and gives a key its own settings.
+* `Schedules` (`schedules.py`): stores schedules in `schedule_store.py`, and sends their runs. Its
+  commands are in `schedule_commands.py`, which `codec.py` combines with the others.
 * `Backups` (`backups.py`): keeps the marks of running backups.
 * `QueueMachine` (`machine.py`): dispatches the commands of `commands.py`. Start reading here.
 

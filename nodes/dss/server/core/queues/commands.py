@@ -39,7 +39,6 @@ from dss.base.limits import (
     VISIBILITY_MS_MAX,
 )
 from dss.base.task_ids import NAME_CHARS_MAX
-from dss.server.core.machine import CommandCodec
 from dss.server.core.queues.endings import MOVED, Ending
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.task_records import TaskRecord
@@ -866,11 +865,6 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "refuse_results": RefuseResults,
     "restore_records": RestoreRecords,
 }
-
-
-def queue_codec() -> CommandCodec:
-    """Return the command codec for the Raft groups of queue partitions."""
-    return CommandCodec(QUEUE_OPS)
 
 
 # --- results ------------------------------------------------------------------------------

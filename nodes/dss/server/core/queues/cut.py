@@ -54,6 +54,7 @@ class ExportedPartition(QueueMachine):
             raise Unavailable(f"no backup was created: partition {self.partition}: {MARK_LOST}")
         self._log_ms = log_ms
         self._remove_newer_records(mark.through)
+        self._rewind_schedules(mark.through)
         for queue in list(self._queues.values()):
             if self._sequence > mark.through and queue.is_allocated:
                 self._remove_newer(queue, mark.through)

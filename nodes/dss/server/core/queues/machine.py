@@ -40,6 +40,7 @@ from dss.server.core.queues import legacy_snapshots, sizes, snapshots, task_snap
 from dss.server.core.queues.backups import Backups
 from dss.server.core.queues.blocks import OUTCOME, ROW_OVERHEAD_BYTES, SENT, Deadline
 from dss.server.core.queues.cancellations import Cancellations
+from dss.server.core.queues.codec import queue_codec
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
@@ -81,7 +82,6 @@ from dss.server.core.queues.commands import (
     TrimHistory,
     TrimRecords,
     Withdraw,
-    queue_codec,
 )
 from dss.server.core.queues.controls import Controls
 from dss.server.core.queues.fair_index import FairIndex
@@ -94,6 +94,8 @@ from dss.server.core.queues.record_store import RecordStore
 from dss.server.core.queues.records import DELAYED, LEASED, Counters, Record
 from dss.server.core.queues.restores import Restores
 from dss.server.core.queues.retention import Retention
+from dss.server.core.queues.schedule_store import ScheduleStore
+from dss.server.core.queues.schedules import Schedules
 from dss.server.core.queues.sends import DEDUP_SWEEP_IDS
 from dss.server.core.queues.settlements import Settlements
 from dss.server.core.queues.timers import NEVER_MS
@@ -108,12 +110,14 @@ _REPLACED: Final = (
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
     "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms", "drops", "_dropped",
     "history_totals", "recent_endings", "unix_clock", "_cancelling", "marks", "pinned_totals",
-    "records",
+    "records", "schedules",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
 
-class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Controls, Backups):
+class QueueMachine(
+    Restores, Schedules, Receives, Settlements, Cancellations, Retention, Controls, Backups
+):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int) -> None:
@@ -126,6 +130,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         if a log entry has been applied since.
         """
         self._handlers: dict[type, Callable[[Any], Result]] = {
+            **self._schedule_handlers(),
             Configure: self._configure,
             Drop: self._drop,
             Send: self._send,
@@ -267,7 +272,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         fair = filter(None, [self._queues[name].messages.fair for name in self._refills_ms])
         buckets = sum([len(keys.buckets) for keys in fair])
         rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
-        size = self.payloads.size + self.records.totals.memory
+        size = self.payloads.size + self.records.totals.memory + self.schedules.memory
         tables = sum([queue.tasks.memory for queue in self._in_use.values()]) // sizes.ALIAS_BYTES
         return rows + self._totals.dedup_ids + buckets + tables + size // KIB
 
@@ -285,6 +290,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             drops=(self.drops, self._dropped),
             clock_offsets=self.unix_clock.offsets,
             marks=self.marks,
+            schedules=self.schedules,
             records=self.records,
         )
 
@@ -337,6 +343,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             self._wall_offset_ms, self._has_wall_clock = state.wall_clock
             self.drops, self._dropped = state.drops
             self.unix_clock = UnixClock(state.clock_offsets)
+            self.schedules = ScheduleStore(state.schedules)
             self.marks = snapshots.load_marks(state, self.pinned_totals)
             if state.tasks is not None:
                 self.records = task_snapshots.load_records(state.tasks, spilled, replaced)
@@ -412,6 +419,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         self.records.close_pages(self._close_page)
 
     def check_invariants(self) -> None:
+        self._check_schedules()
         queues, totals = self._queues.values(), self._totals
         buffered = sum(check_queue(queue, self._sequence, self.payloads) for queue in queues)
         context = f"partition {self.partition} at sequence {self._sequence}: {totals}"
@@ -483,12 +491,15 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
 
     @property
     def is_empty(self) -> bool:
-        """True if no queue has a message, a dead letter, a history, a dedup id or a record."""
+        """True if no queue has a message, a dead letter, a history, a dedup id, a record or a
+        schedule.
+        """
         return not (self._index_memory or self.records.queues)
 
     @property
     def _index_memory(self) -> int:
-        return self._totals.memory + self.history_totals.memory + self.pinned_totals.memory
+        rows = self._totals.memory + self.history_totals.memory + self.pinned_totals.memory
+        return rows + self.schedules.memory
 
     @property
     def bytes_held(self) -> int:
@@ -522,7 +533,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     def memory_of(self, queue: str) -> int:
         """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
         found = self._queues.get(queue)
-        return found.memory if found else 0
+        return found.memory + self.schedules.memory_of(queue) if found else 0
 
     def disk_of(self, queue: str) -> int:
         """Return the part of `payload_bytes` that belongs to `queue`."""
@@ -530,8 +541,9 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         return found.size + found.held * ROW_OVERHEAD_BYTES if found else 0
 
     def queues_in_use(self) -> list[str]:
-        """Return the names of the queues that hold any message, dead letter or dedup id."""
-        return [queue.name for queue in self._in_use.values() if not queue.is_empty]
+        """Return the names of the queues that hold any message, dedup id or schedule."""
+        names = [queue.name for queue in self._in_use.values() if not queue.is_empty]
+        return list(dict.fromkeys([*names, *self.schedules.tables]))
 
     def size(self, queue: str) -> int:
         """Return the bytes of bodies, keys and headers that `queue` stores in this partition.
@@ -770,6 +782,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             mark.pin_queue(queue)
         self._drop_unpinned(list(sequences_after(self.payloads.spilled, queue.indexes)))
         queue.clear()
+        self.schedules.remove_queue(queue.name)
         self._totals.overhead -= queue.overhead
         del self._queues[queue.name]
         self._schedule_refill(queue.name)

@@ -42,6 +42,7 @@ from dss.server.core.queues.records import (
     dead_headers_of,
     key_hash,
 )
+from dss.server.core.queues.schedule_commands import PutSchedule
 from dss.server.core.queues.sizes import metadata_size
 from dss.server.core.queues.task_rows import task_of
 from dss.server.core.queues.timers import NEVER_MS
@@ -292,7 +293,7 @@ class Sends(Partition):
                 queue.messages.set_failure(sequence, Failure(headers=headers))
 
     def _wrong_incarnation(
-        self, command: Send | SendBodies | SendWithOptions | Restore | RestoreRecords
+        self, command: Send | SendBodies | SendWithOptions | Restore | RestoreRecords | PutSchedule
     ) -> Result:
         """Return the error for a send whose queue is not configured here yet, or was recreated."""
         queue = self._queues.get(command.queue)

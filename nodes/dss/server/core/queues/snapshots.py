@@ -34,6 +34,7 @@ from dss.server.core.queues.record_store import RecordStore
 from dss.server.core.queues.records import Counters, Failure
 from dss.server.core.queues.refunds import SavedCredit
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.schedule_store import SchedulesState, ScheduleStore
 from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.task_snapshots import RecordPayloads, TasksState
 from dss.server.core.queues.turns import SavedTurn, Turns
@@ -145,6 +146,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """Omitted if no backup is running."""
     tasks: TasksState | None = None
     """Omitted until the partition's first ended record, alias, tombstone or hold."""
+    schedules: SchedulesState | None = None
+    """Omitted until the partition's first stored schedule."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -167,6 +170,7 @@ def state_pieces(
     drops: tuple[int, int],
     clock_offsets: Offsets,
     marks: Mapping[str, Mark],
+    schedules: ScheduleStore,
     records: RecordStore,
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
@@ -175,7 +179,7 @@ def state_pieces(
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
     tail = [msgspec.msgpack.encode(wall_clock)]
     has_tasks = task_snapshots.is_needed(records, queues)
-    last_fields = 2 if has_tasks else int(bool(marks))
+    last_fields = 3 if schedules.version else 2 if has_tasks else int(bool(marks))
     tail += [msgspec.msgpack.encode(drops)] if any(drops) or clock_offsets or last_fields else []
     tail += [msgspec.msgpack.encode(clock_offsets)] if clock_offsets or last_fields else []
 
@@ -206,6 +210,10 @@ def state_pieces(
             yield from _mark_pieces(marks)
         if has_tasks:
             yield from task_snapshots.pieces(records, queues)
+        elif schedules.version:
+            yield _encode(None)
+        if schedules.version:
+            yield from schedules.pieces()
 
     return pieces()
 

@@ -10,14 +10,14 @@ Only an enforced queue can change them (`Managed.enforced`). Its messages stay w
 | Fewer partitions, or several ordered ones | Empty | A message may be in the wrong partition. |
 
 A moved message is one that has failed, and now waits in a dead-letter queue. While a queue must be
-empty, all nodes refuse its sends, which the clients retry.
+empty, all nodes refuse its sends, which the clients retry. An empty queue has no stored schedules.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
-from dss.base.errors import Conflict
+from dss.base.errors import Conflict, DssError
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import QueueSettings
 from dss.server.services.queues.fences import SendFences
@@ -50,6 +50,7 @@ class Restructuring:
     Args:
         others: returns the ids of the other queue nodes.
         is_sending: returns True if this node has a send to the named queue in progress.
+        has_schedules: returns True if a queue has any stored schedule.
     """
 
     def __init__(
@@ -59,7 +60,9 @@ class Restructuring:
         fences: SendFences,
         others: Callable[[], list[str]],
         is_sending: Callable[[str], bool],
+        has_schedules: Callable[[QueueEntry], Awaitable[bool]],
     ) -> None:
+        self._has_schedules = has_schedules
         self._transport = transport
         self._partitions = partitions
         self._fences = fences
@@ -91,7 +94,7 @@ class Restructuring:
             )
         try:
             await self._check_contents(entry, wanted, code, must_be_empty=True)
-        except Conflict:
+        except DssError:
             await self._hold_everywhere(entry.name, 0)
             raise
         # The fence ends with the queue's version. If the proposal fails, it may still be committed
@@ -108,6 +111,12 @@ class Restructuring:
             found |= response
         if len(found) < self._partitions.count:
             raise Conflict(code, f"queue {name!r} cannot change while a partition has no leader")
+        if must_be_empty and await self._has_schedules(entry):
+            raise Conflict(
+                code,
+                f"queue {name!r} has stored schedules, and may have none for this change. Delete "
+                "them, and create them again afterwards",
+            )
         messages, dead_letters, moved = map(sum, zip(*found.values(), strict=True))
         if messages > (0 if must_be_empty else CONVERTED_MAX):
             limit = "none" if must_be_empty else f"at most {CONVERTED_MAX}"

@@ -49,6 +49,10 @@ from dss.server.services.queues.replicas.placement import Placement
 from dss.server.services.queues.replicas.reconcile import Reconciler
 from dss.server.services.queues.restructure import Restructuring
 from dss.server.services.queues.scheduler import Scheduler
+from dss.server.services.queues.schedules.management import ScheduleManagement
+from dss.server.services.queues.schedules.reads import ScheduleReader
+from dss.server.services.queues.schedules.run_times import RunTimes
+from dss.server.services.queues.schedules.runner import ScheduleRunner
 from dss.server.services.queues.send.admission import Admission
 from dss.server.services.queues.send.queue_limits import QueueLimits
 from dss.server.services.queues.send.request_limits import limit_requests
@@ -113,12 +117,14 @@ class QueueService:
         self._scheduler = Scheduler(partitions, self.polls)
         self._letters = Letters(transport, partitions)
         fences = SendFences()
+        schedule_reader = ScheduleReader(transport, partitions)
         self._restructuring = Restructuring(
             transport,
             partitions,
             fences,
             lambda: view.queue_nodes,
             lambda queue: queue in self._sender.in_progress.values(),
+            schedule_reader.has_any,
         )
         self._registry = Registry(
             transport,
@@ -179,6 +185,12 @@ class QueueService:
             self._limits,
             UniqueTasks(partitions, self.payloads),
         )
+        run_times = RunTimes()
+        self.schedules = ScheduleManagement(
+            partitions, schedule_reader, run_times, self._maintenance.before_send,
+            self._sender.in_progress,
+        )  # fmt: skip
+        self._schedule_runner = ScheduleRunner(partitions, self._limits, run_times, self.known)
         self._peeker = Peeker(transport, self.partitions, self.payloads)
         self.waiters = Waiters(request_budget(resources.memory_limit) // 2)
         self.result_reads = ResultReads(partitions, self.waiters)
@@ -220,6 +232,8 @@ class QueueService:
         self.keys.start()
         self.placement.start()
         self._limits.start()
+        self.schedules.reader.start()
+        self._schedule_runner.start()
         self._maintenance.start()
         self._statistics.start()
         self.consumers.start()
@@ -237,6 +251,7 @@ class QueueService:
         """Stop the background tasks, and end all long polls."""
         self.capacity.stop()
         self._maintenance.stop()
+        self._schedule_runner.stop()
         self._upkeep.stop()
         self.record_budget.stop()
         self.waiters.stop()

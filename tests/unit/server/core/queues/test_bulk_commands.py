@@ -13,6 +13,7 @@ from dss.client import connect
 from dss.server.core.machine import join_items
 from dss.server.core.queues import commands as c
 from dss.server.core.queues import index, sends, settlements
+from dss.server.core.queues.codec import queue_codec
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import message_id, parse_receipt, receipt_ranges
 from helpers.in_process.queue_servers import run_with_queue_servers
@@ -64,7 +65,7 @@ def test_random_commands__match_their_expanded_form(seed, monkeypatch):
 
 
 def test_batch_commands__are_bounded():
-    codec = c.queue_codec()
+    codec = queue_codec()
     with pytest.raises(Invalid, match="more than 1000"):
         codec.decode_args(
             "ack_runs", msgspec.msgpack.encode({"queue": "q", "runs": [[1, 600]] * 2})

@@ -6,6 +6,7 @@ from machine_bench import Bench, deliveries_of, spill
 
 from dss.base.errors import Invalid
 from dss.server.core.queues import commands as c
+from dss.server.core.queues.codec import queue_codec
 from dss.server.core.queues.receipts import SECRET_MIN
 from dss.server.core.queues.receives import with_payload
 
@@ -85,7 +86,7 @@ def test_restore_from_a_backup__ends_leases_that_have_secrets():
 
 
 def test_range_ack__is_bounded():
-    codec = c.queue_codec()
+    codec = queue_codec()
     args = msgspec.msgpack.encode({"queue": "q", "ranges": [[1, 600, ALICE]] * 2})
     with pytest.raises(Invalid, match="more than 1000 deliveries"):
         codec.decode_args("ack_ranges", args)

@@ -1,4 +1,4 @@
-// The schedules of Worker and Django tasks, from the markers of client/worker/schedules.py.
+// The stored schedules, and those of workers, from the markers of client/worker/schedules.py.
 
 import { Action } from "../actions.js";
 import { cache, forEachLimited, path, queues, usePoll } from "../api.js";
@@ -12,6 +12,7 @@ import {
   Loaded,
   muted,
   nameLink,
+  Pager,
   Search,
   Table,
 } from "../components.js";
@@ -30,6 +31,7 @@ const OVERDUE_MS = 60000;
 const SCHEDULES_MAX = 200;
 /** Redis scans all of its keys for the prefix, so a large cache takes several polls. */
 const PAGES_PER_POLL = 20;
+const STORED_PAGE_SIZE = 50;
 const CONCURRENT_READS = 5;
 
 async function read(key) {
@@ -70,12 +72,27 @@ async function load(prefix, previous) {
   return { rows, after, isCut, isScanned: !after || previous?.isScanned };
 }
 
+async function loadStored(queue, prefix, cursor) {
+  const query = { queue_prefix: queue, prefix, cursor, limit: STORED_PAGE_SIZE };
+  const { items, next } = await queues.get("queues:schedules", query);
+  const rows = items.map((item) => ({
+    ...item,
+    key: JSON.stringify([item.queue, item.name]),
+    cron: item.timezone === "UTC" ? item.cron : `${item.cron} ${item.timezone}`,
+    last: item.last_run_ms,
+    next: item.next_run_ms,
+    messageId: item.last_task_id,
+  }));
+  return { rows, next };
+}
+
 const isOverdue = ({ next }) => next > 0 && next < Date.now() - OVERDUE_MS;
 const time = (unixMs, relative) =>
   html`<div class="lines nowrap">${relative}<small class="wide">${dateTime(unixMs)}</small></div>`;
 
 function nextRun(schedule) {
   const left = schedule.next - Date.now();
+  if (schedule.paused) return badge("Paused", "warn");
   if (!schedule.next) return muted("Unknown");
   if (isOverdue(schedule))
     return time(schedule.next, badge(`Overdue by ${duration(-left)}`, "bad"));
@@ -124,12 +141,38 @@ function runNow({ key, queue, name, request }, onSent) {
       ? `Sent nothing, because message ${id} with the same unique_id is waiting`
       : `Sent ${name} as task ${taskId ?? id}`;
   }
+  return runAction({ queue, name }, request, run);
+}
+
+/** `message` is missing if the token may not read it. */
+function runAction({ queue, name }, message, run) {
   const confirm = {
     title: `Run ${shorten(name, 80)} now?`,
-    text: `This sends the following to ${queue}. The schedule's own runs stay as they are.`,
-    fields: html`<pre tabindex="0" aria-label="Message">${withoutOverrides(request)}</pre>`,
+    text: `This sends ${message ? "the following" : "its message"} to ${queue}. The schedule's own runs stay as they are.`,
+    fields:
+      message && html`<pre tabindex="0" aria-label="Message">${withoutOverrides(message)}</pre>`,
   };
   return html`<${Action} label="Run now" scope=${["queue.send", queue]} confirm=${confirm} run=${run} />`;
+}
+
+const workerActions = (schedule, onSent) => html`${runNow(schedule, onSent)}${forget(schedule)}`;
+
+function storedActions(schedule, onSent) {
+  const { key, queue, name, paused } = schedule;
+  const post = (action) => queues.post(path`queues/${queue}/schedule/${action}`, { name });
+  async function run() {
+    const { id, duplicate } = await post("run");
+    onSent(key, id);
+    return duplicate
+      ? "Sent nothing, because a message with the same unique_id is waiting"
+      : `Sent ${name} as task ${id}`;
+  }
+  const [label, action, done] = paused
+    ? ["Resume", "resume", "Resumed"]
+    : ["Pause", "pause", "Paused"];
+  const toggle = () => post(action).then(() => `${done} ${name}`);
+  return html`${runAction(schedule, schedule.body_text, run)}
+    <${Action} label=${label} scope=${["queue.send", queue]} run=${toggle} />`;
 }
 
 /** Polls the statuses of messages, each given as `{queue, id}`. Returns the lookup of one. */
@@ -170,9 +213,9 @@ function outcome(queue, status, label) {
 }
 
 const nameOf = ({ name, task }) =>
-  html`<div class="lines"><strong>${name}</strong>${task !== name && html`<small>${task}</small>`}</div>`;
+  html`<div class="lines"><strong>${name}</strong>${task && task !== name && html`<small>${task}</small>`}</div>`;
 
-function ScheduleTable({ rows, empty }) {
+function ScheduleTable({ rows, empty, actions }) {
   const [extraRuns, setExtraRuns] = useState({});
   const onSent = (key, id) => setExtraRuns((runs) => ({ ...runs, [key]: id }));
   const messagesOf = ({ key, queue, messageId }) =>
@@ -196,18 +239,29 @@ function ScheduleTable({ rows, empty }) {
     ],
     ["Outcome", outcomes],
     ["Next run", nextRun, "next"],
-    [
-      "Action",
-      (one) => html`<div class="row-actions">${runNow(one, onSent)}${forget(one)}</div>`,
-      "number",
-    ],
+    ["Action", (one) => html`<div class="row-actions">${actions(one, onSent)}</div>`, "number"],
   ];
   return html`<div class="schedule-table">
     <${Table} columns=${columns} rows=${rows} rowKey=${({ key }) => key} empty=${empty} />
   </div>`;
 }
 
-export function Schedules({ parameters: { queue } }) {
+function StoredSchedules({ queue, name, cursor }) {
+  const poll = usePoll(() => loadStored(queue, name, cursor), [queue, name, cursor], POLL_MS);
+  const empty = html`<${Empty} title="No stored schedules">
+    An application creates one with ${code("worker.schedules.set()")}.
+  <//>`;
+  const page = ({ rows, next }) => html`
+    <${ScheduleTable} rows=${rows} empty=${empty} actions=${storedActions} />
+    <${Pager} cursor=${cursor} next=${next} />`;
+  const search = html`<${Search} label="Search by name" parameter="name" value=${name} />`;
+  const note = "The cluster sends these. One is overdue if its queue has refused the run.";
+  return html`<${Card} title="Stored schedules" note=${note} actions=${search}>
+    <${Loaded} poll=${poll}>${page}<//>
+  <//>`;
+}
+
+export function Schedules({ parameters: { queue, name, cursor } }) {
   const prefix = PREFIX + (queue ?? "");
   const poll = usePoll((previous) => load(prefix, previous), [prefix], POLL_MS);
   const page = ({ rows, isCut, isScanned }) => {
@@ -218,7 +272,7 @@ export function Schedules({ parameters: { queue } }) {
       ? `Only ${SCHEDULES_MAX} schedules are shown. Search for a queue to see others.`
       : !isScanned && "The search through the cache's keys continues.";
     return html`
-      <${ScheduleTable} rows=${rows} empty=${empty} />
+      <${ScheduleTable} rows=${rows} empty=${empty} actions=${workerActions} />
       ${partial && html`<p class="notice info search-stopped">${partial}</p>`}`;
   };
   const search = html`<${Search} label="Search by queue" parameter="queue" value=${queue} />`;
@@ -227,5 +281,6 @@ export function Schedules({ parameters: { queue } }) {
     <${Header} title="Schedules" />
     <${Card} title="Periodic tasks" note=${note} actions=${search}>
       <${Loaded} poll=${poll}>${page}<//>
-    <//>`;
+    <//>
+    <${StoredSchedules} queue=${queue} name=${name} cursor=${cursor} />`;
 }

@@ -295,6 +295,7 @@ class Maintenance:
         never, machines = (0, self._started_s), self._partitions.machines.values()
         for entry in filter(None, map(self._view.queues.get, names)):
             is_needed = _expires_if_empty(entry) and any(one.counts(entry.name) for one in machines)
+            is_needed = is_needed or any(one.schedules.count(entry.name) for one in machines)
             # Deleting a queue would delete its results before their TTL.
             if is_needed or any(one.has_results(entry.name) for one in machines):
                 self.used(entry)

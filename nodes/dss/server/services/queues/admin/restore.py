@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.base.errors import Conflict, RemoteError
-from dss.base.limits import BATCH_ITEMS_MAX, DELAY_MS_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, DELAY_MS_MAX, SCHEDULES_PAGE_MAX
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
     Counter,
@@ -27,6 +27,7 @@ from dss.server.core.queues.commands import (
 )
 from dss.server.core.queues.flow import limited_target
 from dss.server.core.queues.records import DEAD_QUEUE
+from dss.server.core.queues.schedule_commands import Schedule
 from dss.server.core.queues.task_rows import task_of
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.admin.cancelled_tasks import CancelledTasks, Subject
@@ -70,10 +71,14 @@ class RestoreRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     history: Annotated[list[SavedEntry], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
     records: Annotated[list[SavedRecord], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
     """The ended records, which follow all messages in requests of their own."""
+    schedules: Annotated[list[Schedule], msgspec.Meta(max_length=SCHEDULES_PAGE_MAX)] = []
+    """The stored schedules, which come last in requests of their own."""
 
     def __post_init__(self) -> None:
         if self.records and (self.messages or self.history):
             raise ValueError("a request cannot have both records and messages")
+        if self.schedules and (self.messages or self.history or self.records):
+            raise ValueError("a request with schedules can have nothing else")
 
 
 class RestoreStatus(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -95,6 +100,8 @@ class RestoreStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of ended records that this request has added."""
     cancelled: int = 0
     """The number of messages that this request has skipped because their tasks were cancelled."""
+    schedules_added: int = 0
+    """The number of stored schedules that this request has added."""
 
 
 class Restorer:
@@ -204,7 +211,7 @@ class Restorer:
         if entry is not None and entry.incarnation == request.incarnation:
             return entry
         entry = await self._registry.get_fresh(queue)
-        has_items = request.messages or request.history or request.records
+        has_items = request.messages or request.history or request.records or request.schedules
         if has_items and entry.incarnation != request.incarnation:
             raise Conflict("queue_changed", f"queue {queue!r} was deleted and recreated")
         return entry

@@ -9,7 +9,7 @@ from dss.base.errors import DssError, Unavailable
 from dss.base.ids import partition_group
 from dss.server.common.node_problems import DISK_STALLED
 from dss.server.core.machine import Result, join_items
-from dss.server.core.queues.commands import queue_codec
+from dss.server.core.queues.codec import queue_codec
 from dss.server.engine.ports import Consensus
 from dss.server.services.metadata.view import MetadataView
 from dss.server.transport.ports import Peer, Reply, Transport

@@ -27,6 +27,7 @@ from dss.server.common.internal_limits import NODE_OVERDRAFT_DIVISOR, NODE_SMALL
 from dss.server.core.machine import Result
 from dss.server.core.queues import views
 from dss.server.core.queues.commands import (
+    Message,
     Redrive,
     Restore,
     RestoreRecords,
@@ -35,6 +36,7 @@ from dss.server.core.queues.commands import (
     SendWithOptions,
 )
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.schedule_commands import PutSchedule
 from dss.server.core.queues.sizes import send_memory
 from dss.server.core.queues.task_lookup import look_up
 from dss.server.observe.resources import Usage
@@ -95,6 +97,9 @@ class Admission:
         Implements engine.ports.Admission.
         """
         if not isinstance(command, (Send, SendBodies, SendWithOptions, Restore)):
+            if type(command) is PutSchedule:  # It takes about as much memory as one of its runs.
+                message = Message(command.schedule.template.message.body)
+                return self(group, Send(command.queue, command.incarnation, (message,)))
             if type(command) is RestoreRecords:
                 return self._records.refusal(group_partition(GroupId(group)))
             return self._check_redrive(group, command) if type(command) is Redrive else None
@@ -241,6 +246,9 @@ class Admission:
         if resource == "memory" and 2 * sum(one.dedup_memory(largest) for one in machines) > size:
             ids = sum(machine.dedup_ids(largest) for machine in machines)
             contents = f"{ids} dedup_ids. Wait until they expire, shorten its dedup_window_ms"
+        elif 2 * sum(one.schedules.memory_of(largest) for one in machines) > size:
+            count = sum(machine.schedules.count(largest) for machine in machines)
+            contents = f"{count} stored schedules. Delete some of them"
         elif not any(machine.counts(largest) for machine in machines):
             contents = (
                 "the token buckets of past keys. Wait until they are full, raise its key_rate"

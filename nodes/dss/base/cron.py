@@ -1,5 +1,8 @@
 """Computes the run times of a cron expression in a time zone, as Unix times.
 
+Workers and nodes share the rule for missed runs: a schedule sends only its `latest` run, unless
+that `is_too_late`.
+
 cronsim parses the expression, and treats daylight saving time as Debian's cron does: a fixed time
 runs once on the day of a change, and other expressions follow the clock. For the latter, cronsim
 gets only local times without a zone. With a zone whose clock does not change by one hour on the
@@ -21,6 +24,8 @@ from dss.base.cron_steps import step_problem
 from dss.base.errors import Invalid
 
 DAY_S: Final = 86_400
+ON_TIME_S: Final = 60.0
+"""A run is on time for this long. This is well within a queue's default `dedup_window`."""
 CHANGES_MAX: Final = 100
 """How many clock changes a search crosses. An expression may match only times that are skipped."""
 _NICKNAMES: Final = {
@@ -113,6 +118,21 @@ class Cron:
 
     def _offset(self, time_s: int) -> timedelta:
         return datetime.fromtimestamp(time_s, self._zone).utcoffset() or timedelta()
+
+
+def is_too_late(run_s: float, now_s: float, catch_up_s: float) -> bool:
+    """Return True if a missed run is to be skipped."""
+    return now_s - run_s > max(catch_up_s, ON_TIME_S)
+
+
+def zone_name(timezone: str | tzinfo) -> str:
+    """Return the name by which another machine finds a time zone. Raise Invalid if it has none."""
+    name = getattr(timezone, "zone", None) or getattr(timezone, "key", None) or timezone
+    if name == UTC:
+        return "UTC"
+    if not isinstance(name, str):
+        raise Invalid(f'the time zone {name!r:.60} has no name: use one such as "Europe/Berlin"')
+    return name
 
 
 def _zone_of(timezone: str | tzinfo) -> tzinfo:

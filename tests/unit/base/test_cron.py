@@ -5,8 +5,8 @@ from itertools import pairwise
 
 import pytest
 
+from dss.base.cron import Cron
 from dss.client import Invalid, Worker
-from dss.client.worker.cron import Cron
 
 
 def at(text: str) -> float:
