@@ -86,7 +86,7 @@ def test_killed_leaders__send_no_run_twice_and_every_schedule_continues(tmp_path
 
         def wait_for_further_runs():
             before = last_runs()
-            wait_until("all have run", lambda: all(map(ne, last_runs(), before)), 60)
+            wait_until("all have run", lambda: all(map(ne, last_runs(), before, strict=True)))
 
         def leader():
             for name in filter(lambda name: name.startswith("queue"), nodes.running()):

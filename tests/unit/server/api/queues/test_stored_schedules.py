@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from datetime import UTC, datetime, timedelta, timezone
+from functools import partial
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -218,9 +219,11 @@ def test_ordered_queue_with_several_partitions__gets_each_run_behind_its_key(run
             await lab.set(f"of-{key}", task=lab.report.with_options(key=key))
         await lab.wait(HOUR_S)
         assert (await lab.queue.stats())["behind"] == len(keys)
+        service = lab.setting.services[0]
+        home = partial(service.partitions.partition_for, service.known("jobs"))
+        elsewhere = next(key for key in keys if home(key) != home("key-0"))
         with pytest.raises(Conflict, match="cannot get another key"):
-            for key in keys:
-                await lab.set("of-key-0", task=lab.report.with_options(key=key))
+            await lab.set("of-key-0", task=lab.report.with_options(key=elsewhere))
 
     run(scenario)
 
@@ -300,7 +303,7 @@ def test_full_node__refuses_new_schedules_and_runs_but_not_a_deletion(run, monke
     async def scenario(lab):
         await asyncio.gather(*map(lab.set, "ab"))
         fill(monkeypatch, lab, memory=Usage(2**30, 2**20))
-        with pytest.raises(DssError, match="2 stored schedules. Delete some") as refusal:
+        with pytest.raises(DssError, match="with 2 stored schedules") as refusal:
             await lab.set("c")
         assert refusal.value.code == "queue_full"
         lab.now_s += HOUR_S

@@ -86,17 +86,12 @@ class ScheduleReader:
 
     async def _read(self, request: _Read) -> list[Listed]:
         partition = request.partition
-        machine = self._partitions.machines.get(partition)
-        if machine is not None:
-            # A leader of an older release would not know the RPC.
-            level = max(machine.level, self._partitions.members(partition).feature_level)
-            if level < SCHEDULES_LEVEL and not self._partitions.awaits_level():
-                return []
         page = await read_on_leader(
             self._partitions,
             partition,
             partial(self._read_here, request),
             lambda node: READ.call(self._transport, node, request),
+            partial(self._read_below_level, partition),
         )
         if page is None:
             raise Unavailable(
@@ -105,6 +100,15 @@ class ScheduleReader:
                 retry_after_ms=500,
             )
         return page
+
+    async def _read_below_level(self, partition: int) -> list[Listed] | None:
+        """Respond for a leader of an older release, which has no schedules and lacks the RPC."""
+        partitions = self._partitions
+        machine = partitions.machines.get(partition)
+        if machine is None or partitions.leader(partition) is None:
+            return None
+        level = max(machine.level, partitions.members(partition).feature_level)
+        return [] if level < SCHEDULES_LEVEL else None
 
     async def _read_here(self, request: _Read) -> list[Listed] | None:
         partitions, partition = self._partitions, request.partition
