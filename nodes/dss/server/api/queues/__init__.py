@@ -15,6 +15,7 @@ The operations, each with its record and its handler:
 * runs.py: the journals and signals of workflows' runs.
 * tasks.py: promote, interrupt and heartbeat.
 * workers.py: list the workers and their tasks.
+* schedules.py: the stored schedules.
 * restore.py: restore a backup's messages.
 * ring.py: the placement of the partitions.
 

@@ -10,6 +10,7 @@ from dss.server.api.queues import (
     messages,
     restore,
     runs,
+    schedules,
     settings,
     settlements,
     stats,
@@ -32,6 +33,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *runs.ROUTES,
     *tasks.ROUTES,
     *workers.ROUTES,
+    *schedules.ROUTES,
     *restore.ROUTES,
 )
 """In the order of `/openapi.json` and the manual."""

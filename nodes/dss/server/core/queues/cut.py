@@ -55,6 +55,7 @@ class ExportedPartition(QueueMachine, WorkflowCut):
             raise Unavailable(f"no backup was created: partition {self.partition}: {MARK_LOST}")
         self._log_ms = log_ms
         self._remove_newer_records(mark.through)
+        self._rewind_schedules(mark.through)
         images = self.workflows.images[backup]
         self._rewind_workflows(images, mark.through)
         for queue in list(self._queues.values()):

@@ -93,6 +93,8 @@ from dss.server.core.queues.record_store import RecordStore
 from dss.server.core.queues.records import DELAYED, LEASED, Counters, Record
 from dss.server.core.queues.restores import Restores
 from dss.server.core.queues.retention import Retention
+from dss.server.core.queues.schedule_store import ScheduleStore
+from dss.server.core.queues.schedules import Schedules
 from dss.server.core.queues.sends import DEDUP_SWEEP_IDS
 from dss.server.core.queues.timers import NEVER_MS
 from dss.server.core.queues.unique import unique_hash
@@ -119,12 +121,12 @@ _REPLACED: Final = (
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
     "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms", "drops", "_dropped",
     "history_totals", "recent_endings", "unix_clock", "_cancelling", "marks", "pinned_totals",
-    "records", "workflows",
+    "records", "schedules", "workflows",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
 
-class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, Backups):
+class QueueMachine(Restores, Schedules, Children, Receives, Parents, Retention, Controls, Backups):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int) -> None:
@@ -137,6 +139,7 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
         if a log entry has been applied since.
         """
         self._handlers: dict[type, Callable[[Any], Result]] = {
+            **self._schedule_handlers(),
             Configure: self._configure,
             Drop: self._drop,
             Send: self._send,
@@ -287,7 +290,7 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
         fair = filter(None, [self._queues[name].messages.fair for name in self._refills_ms])
         buckets = sum([len(keys.buckets) for keys in fair])
         rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
-        size = self.payloads.size + self.records.totals.memory
+        size = self.payloads.size + self.records.totals.memory + self.schedules.memory
         tables = sum([queue.tasks.memory for queue in self._in_use.values()]) // sizes.ALIAS_BYTES
         rows += len(self.workflows.runs.items) + len(self.workflows.links.items)
         return rows + self._totals.dedup_ids + buckets + tables + size // KIB
@@ -306,6 +309,7 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
             drops=(self.drops, self._dropped),
             clock_offsets=self.unix_clock.offsets,
             marks=self.marks,
+            schedules=self.schedules,
             records=self.records,
             workflows=self.workflows,
         )
@@ -359,6 +363,7 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
             self._wall_offset_ms, self._has_wall_clock = state.wall_clock
             self.drops, self._dropped = state.drops
             self.unix_clock = UnixClock(state.clock_offsets)
+            self.schedules = ScheduleStore(state.schedules)
             self.marks = snapshots.load_marks(state, self.pinned_totals)
             if state.workflows is not None:
                 self.workflows = workflow_snapshots.load(state.workflows)
@@ -443,6 +448,7 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
         self.records.close_pages(self._close_page)
 
     def check_invariants(self) -> None:
+        self._check_schedules()
         queues, totals = self._queues.values(), self._totals
         buffered = sum(check_queue(queue, self._sequence, self.payloads) for queue in queues)
         context = f"partition {self.partition} at sequence {self._sequence}: {totals}"
@@ -516,13 +522,15 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
 
     @property
     def is_empty(self) -> bool:
-        """True if no queue has a message, a dead letter, a history, a dedup id or a record."""
+        """True if no queue has a message, a dead letter, a history, a dedup id, a record or a
+        schedule.
+        """
         return not (self._index_memory or self.records.queues)
 
     @property
     def _index_memory(self) -> int:
         rows = self._totals.memory + self.history_totals.memory + self.pinned_totals.memory
-        return rows + self.workflows.memory
+        return rows + self.schedules.memory + self.workflows.memory
 
     @property
     def bytes_held(self) -> int:
@@ -556,7 +564,10 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
     def memory_of(self, queue: str) -> int:
         """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
         found = self._queues.get(queue)
-        return found.memory + self.workflows.usages.of(queue).memory if found else 0
+        if found is None:
+            return 0
+        runs = self.workflows.usages.of(queue).memory
+        return found.memory + self.schedules.memory_of(queue) + runs
 
     def disk_of(self, queue: str) -> int:
         """Return the part of `payload_bytes` that belongs to `queue`."""
@@ -564,8 +575,9 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
         return self.size(queue) + found.held * ROW_OVERHEAD_BYTES if found else 0
 
     def queues_in_use(self) -> list[str]:
-        """Return the names of the queues that hold any message, dead letter or dedup id."""
-        return [queue.name for queue in self._in_use.values() if not queue.is_empty]
+        """Return the names of the queues that hold any message, dedup id or schedule."""
+        names = [queue.name for queue in self._in_use.values() if not queue.is_empty]
+        return list(dict.fromkeys([*names, *self.schedules.tables]))
 
     def size(self, queue: str) -> int:
         """Return the bytes of bodies, keys and headers that `queue` stores in this partition.
@@ -808,6 +820,7 @@ class QueueMachine(Restores, Children, Receives, Parents, Retention, Controls, B
         if self.workflows.work is not None and queue.is_allocated:
             self.workflows.work.needs_scan = True
         queue.clear()
+        self.schedules.remove_queue(queue.name)
         self._totals.overhead -= queue.overhead
         del self._queues[queue.name]
         self._schedule_refill(queue.name)

@@ -34,6 +34,7 @@ from dss.server.core.queues.record_store import RecordStore
 from dss.server.core.queues.records import Counters, Failure
 from dss.server.core.queues.refunds import SavedCredit
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.schedule_store import SchedulesState, ScheduleStore
 from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.task_snapshots import RecordPayloads, TasksState
 from dss.server.core.queues.turns import SavedTurn, Turns
@@ -148,6 +149,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """Omitted if no backup is running."""
     tasks: TasksState | None = None
     """Omitted until the partition's first ended record, alias, tombstone or hold."""
+    schedules: SchedulesState | None = None
+    """Omitted until the partition's first stored schedule."""
     workflows: WorkflowsState | None = None
     """Omitted until the partition's first run or child."""
 
@@ -172,6 +175,7 @@ def state_pieces(
     drops: tuple[int, int],
     clock_offsets: Offsets,
     marks: Mapping[str, Mark],
+    schedules: ScheduleStore,
     records: RecordStore,
     workflows: WorkflowStore,
 ) -> Iterator[bytes]:
@@ -184,6 +188,7 @@ def state_pieces(
         task_snapshots.pieces(records, queues)
         if task_snapshots.is_needed(records, queues)
         else None,
+        schedules.pieces() if schedules.version else None,
         workflow_snapshots.pieces(workflows) if workflow_snapshots.is_needed(workflows) else None,
     ]
     while optional_fields and optional_fields[-1] is None:
