@@ -20,6 +20,7 @@ It runs the real Raft implementation, WAL and state machines on a simulated netw
 * `locks/`: the lock workload
 * `queueing/`: the queue workload
 * `backups/`: a simulation of backups while jobs move between partitions
+* `workflows/`: a simulation of workflows whose children are in other partitions
 * `moving/`: a simulation of partitions that move between queue nodes
 * `cache/`: explores the interleavings of events on a few cache nodes
 * `sequences/`: generated sequences of faults, and the availability rule

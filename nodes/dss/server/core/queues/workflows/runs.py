@@ -4,6 +4,7 @@ The order of each struct's fields is a disk format.
 """
 
 import struct
+from bisect import bisect_right
 from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Annotated, Final, NamedTuple
@@ -70,6 +71,14 @@ class Journal(msgspec.Struct, array_like=True, gc=False):
     def entries_from(self, position: int = 0) -> Iterator[Entry]:
         """Iterate over a copy of the entries."""
         return map(Entry._make, ENTRY.iter_unpack(self.entries[position * ENTRY.size :]))
+
+    def entries_after(self, sequence: int) -> list[Entry]:
+        def sequence_at(position: int) -> int:
+            return int(ENTRY.unpack_from(self.entries, position * ENTRY.size)[0])
+
+        return list(
+            self.entries_from(bisect_right(range(self.entry_count), sequence, key=sequence_at))
+        )
 
     def types(self) -> bytearray:
         return self.entries[ENTRY.size - 1 :: ENTRY.size]

@@ -61,6 +61,15 @@ _decode_messages: Final = msgspec.msgpack.Decoder(list[MessageWithOptions]).deco
 type _GatherKey = tuple[int, str]
 
 
+class _Report(NamedTuple):
+    """The last report of a link."""
+
+    parent: Parent
+    round: int
+    page: int
+    """The last page's sequence number. A count would be wrong for a link that was created again."""
+
+
 class Means(NamedTuple):
     """What all couriers of a node use."""
 
@@ -112,8 +121,7 @@ class Courier:
         self._links = Jobs(self._report_link, "report children to their parent", JOBS_AT_ONCE)
         self._ended = Jobs(self._archive, "store the timeline of a run", JOBS_AT_ONCE)
         self._next_part: dict[_GatherKey, int] = {}
-        self._reported: dict[bytes, tuple[Parent, int, int]] = {}
-        """For each link, the parent and the round of the last report, and the pages so far."""
+        self._reported: dict[bytes, _Report] = {}
         self._is_scanning = False
         self._tasks = TaskSet()
 
@@ -300,16 +308,14 @@ class Courier:
             self._reported.pop(gather_id, None)
             return
         parent, round_number = link.parent, link.round
-        known_parent, known_round, count = self._reported.get(gather_id, (parent, round_number, 0))
-        if (known_parent, known_round) != (parent, round_number):
-            count = 0  # The parent has ignored the successes that came after a failure.
-        pages = list(link.entries_from(count))
+        last = self._reported.get(gather_id)
+        # In another round, the parent needs the successes that it has ignored after a failure.
+        is_current = last is not None and (last.parent, last.round) == (parent, round_number)
+        pages = link.entries_after(last.page if last and is_current else 0)
         last_page = link.last_page
         is_finished, has_failures = not link.unfinished, link.has_failures
-        if not pages and (not is_finished or (has_failures and self._is_needed(gather_id, link))):
-            batches = []
-        else:
-            batches = list(_batches(pages))
+        must_ask = is_finished and has_failures and not self._is_needed(link)
+        batches = list(_batches(pages)) if pages or must_ask else []
         for batch in batches:
             self._check_unfrozen()
             sequences = [entry.sequence for entry in batch]
@@ -318,8 +324,8 @@ class Courier:
             if not (await self._partitions.execute(parent.partition, report, Reported)).is_needed:
                 await self._close(CloseLink(gather_id, parent))
                 return
-            count += len(batch)
-            self._reported[gather_id] = parent, round_number, count
+            if batch:
+                self._reported[gather_id] = _Report(parent, round_number, batch[-1].sequence)
         if is_finished and has_failures:
             self._links.add_later(gather_id, KEPT_LINK_S)
         elif is_finished:
@@ -333,7 +339,7 @@ class Courier:
             result = await self._partitions.execute(self._machine.partition, command, BulkResult)
             has_more = result.more
 
-    def _is_needed(self, gather_id: bytes, link: Link) -> bool:
+    def _is_needed(self, link: Link) -> bool:
         """Return True if a replica on this node shows that the parent may still retry."""
         machine = self._partitions.machines.get(link.parent.partition)
         run = machine.workflows.runs.get(link.parent.sequence) if machine else None
