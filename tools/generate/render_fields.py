@@ -126,7 +126,7 @@ operator retries them every 30 seconds. Meanwhile the resource is `Refused`, and
 |---|---|
 | `ordered` is turned on or off. | The queue has at most 10,000 messages. To turn it on, none may wait in its `deadLetterQueue`, and it must not be the dead-letter queue of another. Messages that are already leased finish, even if they share a key. |
 | An unordered queue gets more partitions. | None. A new message may overtake a waiting one with the same key. |
-| A queue gets fewer partitions, or an ordered one gets or has several. | The queue has no messages and no dead letters, and all queue nodes are up. Stop the senders until the workers have caught up. |
+| A queue gets fewer partitions, or an ordered one gets or has several. | The queue has no messages, dead letters or stored schedules, and all queue nodes are up. Stop the senders until the workers have caught up. |
 | A rate, a concurrency limit or `fair` is set. | The queue has one partition, which the resource then declares, and is not the dead-letter queue of another. |
 | `deadLetterQueue` is set. | That queue exists, and is not ordered, fair or limited. If it is deleted later, or is declared and has reached its `maxBytes`, failed messages stay in their own queue. |
 

@@ -34,6 +34,7 @@ EXEMPT = {
         "dss/client/transport/lock_router.py _follow",
         "dss/client/transport/stream.py _replace",
         "dss/server/api/http_server/connections.py _close_overdue",
+        "dss/server/services/queues/schedules/runner.py _pass",
     ],
     "It serves one request, or waits for one deadline or event": [
         "dss/celery/inbox.py _linger",

@@ -23,8 +23,8 @@ class Schedules:
         def report(tenant: str) -> None:
             print("reporting to", tenant)
 
-        worker.schedules.set("report/acme", report.prepare("acme"), "0 7 * * mon")
-        worker.schedules.delete("report/acme")
+        def subscribe(tenant: str) -> None:
+            worker.schedules.set(f"report/{tenant}", report.prepare(tenant), "0 7 * * mon")
     """
 
     def __init__(self, worker: WorkerBase[Any]) -> None:

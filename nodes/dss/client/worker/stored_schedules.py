@@ -187,8 +187,8 @@ class Schedules:
         async def report(tenant: str) -> None:
             print("reporting to", tenant)
 
-        await worker.schedules.set("report/acme", report.prepare("acme"), "0 7 * * mon")
-        await worker.schedules.delete("report/acme")
+        async def subscribe(tenant: str) -> None:
+            await worker.schedules.set(f"report/{tenant}", report.prepare(tenant), "0 7 * * mon")
     """
 
     def __init__(

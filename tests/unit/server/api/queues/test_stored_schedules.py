@@ -75,12 +75,12 @@ class Lab:
 
 
 @pytest.fixture
-def run(monkeypatch):
+def with_lab(monkeypatch):
     lab = Lab()
     monkeypatch.setattr(FakeConsensus, "unix_ms", lambda _: round(1_000 * lab.now_s))
     monkeypatch.setattr(runner, "INTERVAL_S", 0.01)
 
-    def run(scenario, guard=None, **settings):
+    def with_lab(scenario, guard=None, **settings):
         async def main(setting):
             async with connect(setting.urls, token=guard and secret_of("all")) as client:
                 lab.attach(setting, client)
@@ -88,10 +88,10 @@ def run(monkeypatch):
 
         run_with_queue_servers(main, guard, **settings)
 
-    return run
+    return with_lab
 
 
-def test_schedule__is_created_changed_paused_resumed_and_deleted(run):
+def test_schedule__is_created_changed_paused_resumed_and_deleted(with_lab):
     async def scenario(lab):
         call = lab.report.with_options(key="acme").prepare("acme", pages=2)
         zone = ZoneInfo("Europe/Berlin")
@@ -123,10 +123,10 @@ def test_schedule__is_created_changed_paused_resumed_and_deleted(run):
         with pytest.raises(NotFound, match="no stored schedule 'a'"):
             await lab.schedules.pause("a")
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_missed_runs__are_sent_as_one_unless_it_is_too_late(run):
+def test_missed_runs__are_sent_as_one_unless_it_is_too_late(with_lab):
     async def scenario(lab):
         await lab.set("always")
         await lab.set("recent", catch_up=900)
@@ -136,10 +136,10 @@ def test_missed_runs__are_sent_as_one_unless_it_is_too_late(run):
         await lab.wait(HOUR_S - 570)
         assert await lab.take() == ["always", "on-time", "recent"]
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_bad_definitions__are_refused_with_their_cause(run):
+def test_bad_definitions__are_refused_with_their_cause(with_lab):
     async def scenario(lab):
         await lab.queue.create(ordered=True, partitions=2)
         lab.worker.schedule(lab.report, "@daily", name="declared", args=["x"])
@@ -171,10 +171,10 @@ def test_bad_definitions__are_refused_with_their_cause(run):
         assert (await lab.setting.get("jobs/schedules?cursor=zz"))[0] == 422
         assert [one async for one in lab.schedules.list()] == []
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_many_schedules_in_several_partitions__are_listed_in_pages_and_each_runs_once(run):
+def test_many_schedules_in_several_partitions__are_listed_in_pages_and_each_runs_once(with_lab):
     async def scenario(lab):
         await lab.queue.create(partitions=3)
         names = [f"{group}/{number:03}" for group in "ab" for number in range(60)]
@@ -193,10 +193,10 @@ def test_many_schedules_in_several_partitions__are_listed_in_pages_and_each_runs
         await lab.wait(HOUR_S)
         assert await lab.take() == names
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_name_in_two_queues_of_a_worker__needs_the_queue(run):
+def test_name_in_two_queues_of_a_worker__needs_the_queue(with_lab):
     async def scenario(lab):
         mail = lab.worker.task("mail", queue="mails")(lambda tenant: None)
         await lab.set("a", task=mail)
@@ -207,10 +207,10 @@ def test_name_in_two_queues_of_a_worker__needs_the_queue(run):
         assert await lab.schedules.delete("a", queue="mails")
         assert (await asyncio.to_thread(lab.schedules.get, "a")).queue == "jobs"
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_ordered_queue_with_several_partitions__gets_each_run_behind_its_key(run):
+def test_ordered_queue_with_several_partitions__gets_each_run_behind_its_key(with_lab):
     async def scenario(lab):
         await lab.queue.create(ordered=True, partitions=4)
         keys = [f"key-{number}" for number in range(8)]
@@ -225,10 +225,10 @@ def test_ordered_queue_with_several_partitions__gets_each_run_behind_its_key(run
         with pytest.raises(Conflict, match="cannot get another key"):
             await lab.set("of-key-0", task=lab.report.with_options(key=elsewhere))
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_concurrent_creations_with_different_keys__leave_one_schedule(run):
+def test_concurrent_creations_with_different_keys__leave_one_schedule(with_lab):
     async def scenario(lab):
         await lab.queue.create(partitions=4)
         tasks = [lab.report.with_options(key=str(number)) for number in range(8)]
@@ -236,10 +236,10 @@ def test_concurrent_creations_with_different_keys__leave_one_schedule(run):
         await lab.wait(HOUR_S)
         assert await lab.take() == ["a"]
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_partitions__can_grow_but_not_shrink_while_a_queue_has_schedules(run):
+def test_partitions__can_grow_but_not_shrink_while_a_queue_has_schedules(with_lab):
     async def scenario(lab):
         names = list("abcdef")
         await asyncio.gather(*map(lab.set, names))
@@ -252,10 +252,10 @@ def test_partitions__can_grow_but_not_shrink_while_a_queue_has_schedules(run):
         assert [await lab.schedules.delete(name) for name in names] == [True] * len(names)
         assert (await lab.declare(partitions=1))[0] == 200
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_full_queue__delays_the_runs_that_do_not_fit(run, caplog):
+def test_full_queue__delays_the_runs_that_do_not_fit(with_lab, caplog):
     async def scenario(lab):
         await lab.queue.create(max_length=2)
         await asyncio.gather(*map(lab.set, "abcde"))
@@ -268,7 +268,7 @@ def test_full_queue__delays_the_runs_that_do_not_fit(run, caplog):
         await lab.wait(1)
         assert taken + await lab.take() == list("abcde")
 
-    run(scenario)
+    with_lab(scenario)
 
 
 def fill(monkeypatch, lab, **usage):
@@ -280,7 +280,7 @@ def fill(monkeypatch, lab, **usage):
         capacity._own = None
 
 
-def test_full_results__delay_only_the_schedules_that_store_results(run, monkeypatch):
+def test_full_results__delay_only_the_schedules_that_store_results(with_lab, monkeypatch):
     monkeypatch.setattr(runner, "RUNS_MAX", 2)
 
     async def scenario(lab):
@@ -296,10 +296,12 @@ def test_full_results__delay_only_the_schedules_that_store_results(run, monkeypa
         await lab.wait(1)
         assert await lab.take() == list("abc")
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_full_node__refuses_new_schedules_and_runs_but_not_a_deletion(run, monkeypatch, caplog):
+def test_full_node__refuses_new_schedules_and_runs_but_not_a_deletion(
+    with_lab, monkeypatch, caplog
+):
     async def scenario(lab):
         await asyncio.gather(*map(lab.set, "ab"))
         fill(monkeypatch, lab, memory=Usage(2**30, 2**20))
@@ -313,10 +315,10 @@ def test_full_node__refuses_new_schedules_and_runs_but_not_a_deletion(run, monke
         await lab.wait(1)
         assert await lab.take() == ["a"]
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_zone_that_the_leader_lacks__delays_only_its_own_schedules(run, monkeypatch, caplog):
+def test_zone_that_the_leader_lacks__delays_only_its_own_schedules(with_lab, monkeypatch, caplog):
     def missing(name):
         raise KeyError(name)
 
@@ -333,10 +335,10 @@ def test_zone_that_the_leader_lacks__delays_only_its_own_schedules(run, monkeypa
         await lab.wait(1)
         assert await lab.take() == ["a"]
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_unique_id__merges_runs_with_each_other_and_with_the_tasks_sends(run):
+def test_unique_id__merges_runs_with_each_other_and_with_the_tasks_sends(with_lab):
     async def scenario(lab):
         task = lab.report.with_options(unique_id="u")
         sent = await task.send("a")
@@ -347,10 +349,10 @@ def test_unique_id__merges_runs_with_each_other_and_with_the_tasks_sends(run):
         assert (await task.status(last)).task_id == sent
         assert await lab.take() == ["a"]
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_queue_with_schedules__does_not_expire_and_keeps_them_in_a_purge(run):
+def test_queue_with_schedules__does_not_expire_and_keeps_them_in_a_purge(with_lab):
     async def scenario(lab):
         await lab.queue.create(expires=60)
         await lab.set("a")
@@ -365,10 +367,10 @@ def test_queue_with_schedules__does_not_expire_and_keeps_them_in_a_purge(run):
         assert await lab.schedules.delete("a")
         assert unused_ms() > 60_000
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_changes_of_leader__neither_lose_nor_repeat_a_run(run, monkeypatch):
+def test_changes_of_leader__neither_lose_nor_repeat_a_run(with_lab, monkeypatch):
     monkeypatch.setattr(runner, "RUNS_MAX", 3)
 
     async def scenario(lab):
@@ -382,10 +384,10 @@ def test_changes_of_leader__neither_lose_nor_repeat_a_run(run, monkeypatch):
         await lab.wait(1)
         assert await lab.take() == names
 
-    run(scenario)
+    with_lab(scenario)
 
 
-def test_scopes__hide_other_queues_and_without_peek_the_arguments(run, caplog):
+def test_scopes__hide_other_queues_and_without_peek_the_arguments(with_lab, caplog):
     caplog.set_level(logging.INFO, "dss.audit")
     tokens = [
         token_spec("all"),
@@ -411,14 +413,14 @@ def test_scopes__hide_other_queues_and_without_peek_the_arguments(run, caplog):
         assert "schedule_changed" in [event for event, _ in audit_lines(caplog)]
         assert "confidential" not in repr(audit_lines(caplog))
 
-    run(scenario, Guard(tokens))
+    with_lab(scenario, Guard(tokens))
 
 
-def test_nodes_below_the_feature_level__refuse_a_schedule_and_list_none(run):
+def test_nodes_below_the_feature_level__refuse_a_schedule_and_list_none(with_lab):
     async def scenario(lab):
         await lab.queue.create()
         with pytest.raises(Conflict, match="feature level 8"):
             await lab.set("a")
         assert [one async for one in lab.schedules.list()] == []
 
-    run(scenario, level=SERVED_LEVEL_MIN)
+    with_lab(scenario, level=SERVED_LEVEL_MIN)

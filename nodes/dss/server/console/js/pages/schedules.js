@@ -230,7 +230,7 @@ function ScheduleTable({ rows, empty, actions }) {
   }
   const columns = [
     ["Schedule", nameOf],
-    ["Queue", ({ queue }) => nameLink("queues", queue), "wide"],
+    ["Queue", ({ queue }) => nameLink("queues", queue), "wide queue"],
     ["Cron", ({ cron }) => code(cron), "wide nowrap"],
     [
       "Last run",
