@@ -46,22 +46,31 @@ from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
 from dss.client.queues.snooze import Snooze
-from dss.client.queues.task_status import Cancellations, TaskStatus
+from dss.client.queues.task_status import (
+    Cancellations,
+    Children,
+    RelatedTask,
+    StepStatus,
+    TaskStatus,
+)
 from dss.client.rate import Rate
 from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.progress import report_progress
-from dss.client.worker.worker import Task, Worker
+from dss.client.worker.worker import Task, Worker, Workflow
+from dss.client.worker.workflows.errors import RunCancelled
+from dss.client.worker.workflows.run import Run
 
 __all__ = [
-    "Cache", "Cancellations", "Client", "Closed", "Conflict", "Consumer", "CorruptData",
+    "Cache", "Cancellations", "Children", "Client", "Closed", "Conflict", "Consumer", "CorruptData",
     "DeadLetter", "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held",
     "Indeterminate", "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message",
     "NewMessage", "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue",
-    "Rate", "Reject", "Result", "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall",
-    "TaskFailed", "TaskGone", "TaskState", "TaskStatus", "TooLarge", "Unauthenticated",
-    "Unavailable", "Worker", "WrongRole", "cached", "clock_s", "connect", "report_progress",
+    "Rate", "Reject", "RelatedTask", "Result", "Retry", "Run", "RunCancelled", "RwLock", "Session",
+    "Snooze", "StepStatus", "Task", "TaskCall", "TaskFailed", "TaskGone", "TaskState", "TaskStatus",
+    "TooLarge", "Unauthenticated", "Unavailable", "Worker", "Workflow", "WrongRole", "cached",
+    "clock_s", "connect", "report_progress",
 ]  # fmt: skip
 
 escapes.escape_client_logs()

@@ -26,5 +26,6 @@ Tasks:
 * `task_waiting.py`: waits for a task's end, for all four task APIs.
 * `task_status.py`, `task_lookups.py`: a task's state, and the requests that read or change it.
 * `task_options.py`: the send options `key` and `unique_id` of Celery and Dramatiq.
+* `signals.py`: encodes and sends a signal to a workflow's run.
 * `task_logs.py`: log records that name their task.
 """

@@ -40,10 +40,12 @@ from dss.client.queues.new_messages import (
 )
 from dss.client.queues.requests import QueueRequests, given, id_or_receipt
 from dss.client.queues.settings import wire_settings
+from dss.client.queues.signals import send_signal, signal_arguments
 from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import Cancellations, TaskStatus, status_of
 from dss.client.transport.channel import Channel
+from dss.client.user_code import run_user_code
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
 
@@ -407,6 +409,13 @@ class Queue:
         """
         task = {"id": task_lookups.checked_id(id)}
         return status_of(await task_lookups.cancel(self._requests, task, wait))
+
+    async def signal(
+        self, id: str, name: str, value: Any = None, *, dedup_id: str | None = None
+    ) -> None:
+        """Send a value to the run of a workflow in this queue. See `Workflow.signal`."""
+        signal = await run_user_code(signal_arguments, name, value, dedup_id)
+        await send_signal(self._requests, {"id": task_lookups.checked_id(id)}, signal)
 
     async def cancel_many(
         self,

@@ -3,10 +3,17 @@
 from collections.abc import Mapping
 from typing import Final
 
+from dss.base.journals import PARENT_HEADER
 from dss.base.task_formats import OUTBOX_HEADER, OUTBOX_HOLD_HEADER, OUTBOX_SETTINGS_HEADER
 from dss.base.task_ids import ID_HEADER, KIND_HEADER, RETRY_HEADER
 
-_OF_ANOTHER_TASK: Final = (RETRY_HEADER, OUTBOX_HEADER, OUTBOX_HOLD_HEADER, OUTBOX_SETTINGS_HEADER)
+_OF_ANOTHER_TASK: Final = (
+    RETRY_HEADER,
+    PARENT_HEADER,
+    OUTBOX_HEADER,
+    OUTBOX_HOLD_HEADER,
+    OUTBOX_SETTINGS_HEADER,
+)
 
 
 def task_headers(

@@ -93,7 +93,8 @@ def _essence(status: TaskStatus) -> tuple[object, ...]:
     """Return the fields whose changes a watcher sees. The times are estimates, which vary."""
     return (
         status.state, status.id, status.reason, status.attempts, status.progress, status.error,
-        status.cancelling, status.uninterruptible, status.worker,
+        status.cancelling, status.uninterruptible, status.worker, status.earlier_steps,
+        status.parent, [(step.name, step.state, step.children) for step in status.steps],
     )  # fmt: skip
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -11,10 +11,79 @@ from dss.base.task_states import UNFINISHED, TaskState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RelatedTask:
+    """The parent of a task, or a child of a workflow's run.
+
+    Example:
+        async def status_of(task: RelatedTask) -> TaskStatus:
+            return await client.queue(task.queue).status(task.id)
+    """
+
+    queue: str
+    """The task's queue."""
+    id: str
+    """The task's id."""
+    index: int | None = None
+    """A child's position in its gather."""
+    state: str | None = None
+    """`unfinished`, or how a child has ended."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Children:
+    """How far the children of a gather have come.
+
+    Example:
+        def share_done(children: Children) -> float:
+            return 1 - children.unfinished / children.total
+    """
+
+    total: int = 0
+    """The number of children."""
+    unfinished: int = 0
+    """How many of them have not ended."""
+    succeeded: int = 0
+    """How many have succeeded."""
+    failed: int = 0
+    """How many have failed, expired or were deleted."""
+    cancelled: int = 0
+    """How many were cancelled."""
+    sample: tuple[RelatedTask, ...] = ()
+    """Some of the children."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepStatus:
+    """One step of a workflow's run, or a signal that it has received.
+
+    Example:
+        def pending(steps: list[StepStatus]) -> list[str]:
+            return [step.name for step in steps if step.state == "waiting"]
+    """
+
+    name: str
+    """The step's name."""
+    type: Literal["step", "gather", "signal", "sleep"]
+    """The method of `Run` that has recorded it."""
+    state: Literal["waiting", "succeeded", "failed", "timed_out", "cancelled", "received"]
+    """How the step has ended, or `waiting`. A signal that has arrived is `received`."""
+    started_at: datetime | None = None
+    """When the step has started."""
+    ended_at: datetime | None = None
+    """When it has ended."""
+    due_at: datetime | None = None
+    """The deadline of a wait."""
+    error: str | None = None
+    """Why the step has failed or was cancelled."""
+    children: Children | None = None
+    """The children of a gather."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TaskStatus:
     """The state of a task. A field is None if it does not apply, or is not known.
 
-    A bearer token needs `queue.peek` for the task's name, arguments, key, progress and error.
+    A bearer token needs `queue.peek` for the task's name, arguments, key, progress, steps and error.
 
     Example:
         def summary(status: TaskStatus) -> str:
@@ -39,7 +108,7 @@ class TaskStatus:
     key: str | None = None
     """The message's key."""
     reason: str | None = None
-    """Why the task waits, such as `delay`, `retry` or `no_worker`."""
+    """Why the task waits, such as `delay`, `retry`, `no_worker`, or `workflow` for a run's wait."""
     detail: str | None = None
     """That reason as a phrase for people."""
     attempts: int | None = None
@@ -63,11 +132,17 @@ class TaskStatus:
     traceback: str | None = None
     """The stack of that exception."""
     cancelling: bool = False
-    """True if the task has been cancelled, and its worker has not given it up yet."""
+    """True if the task has been cancelled, and its worker has not given it up or cleaned up yet."""
     uninterruptible: str | None = None
     """Why the worker cannot interrupt the running task."""
     location: str | None = None
     """The queue that has the dead letter of a `failed` task, or the message of a `moved` one."""
+    steps: tuple[StepStatus, ...] = ()
+    """The latest 1,000 steps of a workflow's run, oldest first."""
+    earlier_steps: int = 0
+    """How many steps precede those."""
+    parent: RelatedTask | None = None
+    """The run that has sent this task as its child."""
 
     @property
     def is_final(self) -> bool:
@@ -122,6 +197,34 @@ def status_of(body: Mapping[str, Any]) -> TaskStatus:
         cancelling=body.get("cancelling", False),
         uninterruptible=body.get("uninterruptible"),
         location=body.get("location"),
+        steps=tuple(map(_step_of, body.get("steps") or ())),
+        earlier_steps=body.get("earlier_steps") or 0,
+        parent=_related(body["parent"]) if body.get("parent") else None,
+    )
+
+
+def _step_of(body: Mapping[str, Any]) -> StepStatus:
+    return StepStatus(
+        name=body["name"],
+        type=body["type"],
+        state=body["state"],
+        started_at=_time(body.get("started_at_ms")),
+        ended_at=_time(body.get("ended_at_ms")),
+        due_at=_time(body.get("due_at_ms")),
+        error=body.get("error"),
+        children=_children_of(body["children"]) if body.get("children") else None,
+    )
+
+
+def _children_of(body: Mapping[str, Any]) -> Children:
+    counts = ("total", "unfinished", "succeeded", "failed", "cancelled")
+    sample = tuple(map(_related, body.get("sample") or ()))
+    return Children(**{name: body.get(name, 0) for name in counts}, sample=sample)
+
+
+def _related(body: Mapping[str, Any]) -> RelatedTask:
+    return RelatedTask(
+        queue=body["queue"], id=body["id"], index=body.get("index"), state=body.get("state")
     )
 
 

@@ -46,26 +46,35 @@ from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.snooze import Snooze
-from dss.client.queues.task_status import Cancellations, TaskStatus
+from dss.client.queues.task_status import (
+    Cancellations,
+    Children,
+    RelatedTask,
+    StepStatus,
+    TaskStatus,
+)
 from dss.client.rate import Rate
 from dss.client.sync.cache import Cache
 from dss.client.sync.locks import Election, Held, LockHandle, RwLock, Session
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.sync.queues import Queue
-from dss.client.sync.worker import Consumer, Task, Worker
+from dss.client.sync.worker import Consumer, Task, Worker, Workflow
 from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.progress import report_progress
+from dss.client.worker.workflows.blocking_run import Run
+from dss.client.worker.workflows.errors import RunCancelled
 
 __all__ = [
-    "Cache", "Cancellations", "Client", "Closed", "Conflict", "Consumer", "CorruptData",
+    "Cache", "Cancellations", "Children", "Client", "Closed", "Conflict", "Consumer", "CorruptData",
     "DeadLetter", "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Held",
     "Indeterminate", "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message",
     "NewMessage", "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue",
-    "Rate", "Reject", "Result", "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall",
-    "TaskFailed", "TaskGone", "TaskState", "TaskStatus", "TooLarge", "Unauthenticated",
-    "Unavailable", "Worker", "WrongRole", "connect", "report_progress",
+    "Rate", "Reject", "RelatedTask", "Result", "Retry", "Run", "RunCancelled", "RwLock", "Session",
+    "Snooze", "StepStatus", "Task", "TaskCall", "TaskFailed", "TaskGone", "TaskState", "TaskStatus",
+    "TooLarge", "Unauthenticated", "Unavailable", "Worker", "Workflow", "WrongRole", "connect",
+    "report_progress",
 ]  # fmt: skip
 
 

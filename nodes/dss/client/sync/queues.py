@@ -220,6 +220,10 @@ class Queue(Wrapper[queues.Queue]):
         """Cancel a task, whether it waits or runs, and return its status afterwards."""
         return self._loop.run(self._inner.cancel(id, wait=wait))
 
+    def signal(self, id: str, name: str, value: Any = None, *, dedup_id: str | None = None) -> None:
+        """Send a value to the run of a workflow in this queue."""
+        self._loop.run(self._inner.signal(id, name, value, dedup_id=dedup_id))
+
     def cancel_many(
         self,
         *,

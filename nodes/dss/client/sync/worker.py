@@ -4,13 +4,14 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import closing, nullcontext
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, Protocol, Self, Unpack, overload
 
 from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.keywords import CancelKeywords, Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.queues import consumer
 from dss.client.queues.messages import Message
+from dss.client.queues.signals import signal_arguments
 from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import Cancellations, TaskStatus
@@ -22,6 +23,8 @@ from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
+from dss.client.worker.workflows.blocking_run import Run
+from dss.client.worker.workflows.workflow import WorkflowBase, without_run
 
 
 class BlockingClient(Protocol):
@@ -161,6 +164,31 @@ class ConvertingTask[**P, R](Task[P, R]):
 
         def result(self, message_id: str, *, wait: Duration | None = ...) -> R: ...
 
+        def prepare(self, *args: P.args, **kwargs: P.kwargs) -> PreparedCall[R]: ...
+
+
+class Workflow[**P, R](WorkflowBase[P, R], ConvertingTask[P, R]):
+    """A task whose steps are recorded: the blocking form of `dss.client.Workflow`.
+
+    Example:
+        worker = Worker(client)
+
+        @worker.workflow("refund")
+        def refund(run: Run, order: int) -> None:
+            if run.signal("approval", type=bool):
+                run.step("pay", print, "refunding", order)
+
+        def request_and_approve(order: int) -> None:
+            refund.signal(refund.send(order), "approval", True)
+    """
+
+    def signal(
+        self, run_id: str, name: str, value: Any = None, *, dedup_id: str | None = None
+    ) -> None:
+        """Send a value to a run, for its `Run.signal` with this name. It need not be waiting yet."""
+        signal = signal_arguments(name, value, dedup_id)
+        self._worker.connected().run(lambda inner: self._lookup(run_id, inner).signal(signal))
+
 
 class Worker(WorkerBase[BlockingClient]):
     """The blocking form of `dss.client.Worker`. Each task runs in a thread.
@@ -208,6 +236,22 @@ class Worker(WorkerBase[BlockingClient]):
 
         return add
 
+    def workflow[**P, R](
+        self, name: str, *, convert: bool = True, **options: Unpack[TaskKeywords]
+    ) -> Callable[[Callable[Concatenate[Run, P], R]], Workflow[P, R]]:
+        """Return a decorator that registers a function as the workflow `name`."""
+        queue = options.pop("queue", None)
+        retry_policy = RetryPolicy.of(name, convert=convert, **options)  # type: ignore[misc]
+        send_options = {} if queue is None else {"queue": queue}
+
+        def add(function: Callable[Concatenate[Run, P], R]) -> Workflow[P, R]:
+            function_of_task = without_run(name, function)
+            workflow = Workflow(name, function_of_task, retry_policy, self, **send_options)
+            self.add(workflow)
+            return workflow
+
+        return add
+
     def send_many(self, calls: Iterable[PreparedCall]) -> list[str]:
         """Enqueue calls from `Task.prepare` in batches, and return their ids in the same order."""
         return self.connected().run(partial(send_calls, listed_calls(calls)))
@@ -223,6 +267,13 @@ class Worker(WorkerBase[BlockingClient]):
     def cancel(self, task_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
         """Do as `Task.cancel` for a call of any of the worker's tasks."""
         return self.connected().run(lambda inner: worker_lookup(self, task_id, inner).cancel(wait))
+
+    def signal(
+        self, run_id: str, name: str, value: Any = None, *, dedup_id: str | None = None
+    ) -> None:
+        """Do as `Workflow.signal` for a run of any of the worker's workflows."""
+        signal = signal_arguments(name, value, dedup_id)
+        self.connected().run(lambda inner: worker_lookup(self, run_id, inner).signal(signal))
 
     def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`. Log to stderr unless logging is set up."""

@@ -200,6 +200,9 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "task.history": Operation(
         "GET", _QUEUE + "/tasks/history", idempotent=True, codec=http_codecs.QUERY
     ),
+    "run.read": Operation("POST", _QUEUE + "/runs/read", idempotent=True),
+    "run.record": Operation("POST", _QUEUE + "/runs/record", idempotent=True),
+    "run.signal": Operation("POST", _QUEUE + "/runs/signal"),
     "dead.list": Operation("GET", _QUEUE + "/dead", idempotent=True, codec=http_codecs.QUERY),
     "dead.redrive": Operation("POST", _QUEUE + "/dead/redrive", wait_ms=SWEEP_WAIT_MS),
     "dead.drop": Operation("POST", _QUEUE + "/dead/drop", wait_ms=SWEEP_WAIT_MS),

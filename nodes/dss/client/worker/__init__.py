@@ -34,6 +34,7 @@ Running tasks:
 * `task_leases.py`: the leases of tasks, and the interface to a parent process that can kill them.
 * `attempts.py`: one attempt, and the threads and subprocesses that can outlive it.
 * `branches.py`: tells an attempt's own asyncio tasks and threads from those that tasks share.
+* `workflows/`: runs the tasks whose steps are recorded.
 * `capacity.py`: counts the free task slots, and decides when to recycle the process.
 * `forced_stops.py`: the reasons for which a stopping worker cuts off its tasks.
 * `threads.py`: the thread pool for blocking tasks.

@@ -22,17 +22,20 @@ def describe(
     task_id = "" if attempt.task_id == message.id else attempt.task_id
     return Running(
         message, attempt.began_s, partial(_interrupt, attempt, job) if can_stop else _IN_THREAD,
-        attempt.name, task_id, attempt.is_cancelled,
+        attempt.name, task_id, attempt.is_cancelled or attempt.is_cleanup,
         progress_json=attempt.progress_json, request_stop=partial(_request_stop, attempt, tasks),
     )  # fmt: skip
 
 
 def _request_stop(attempt: Attempt, tasks: TaskSet) -> None:
     """Make a task's thread raise when it next reports progress or waits for a subprocess."""
-    attempt.is_cancelled = True
-    tasks.spawn(attempt.stop_threads())
+    if not attempt.is_cleanup:
+        attempt.is_cancelled = True
+        tasks.spawn(attempt.stop_threads())
 
 
 def _interrupt(attempt: Attempt, job: asyncio.Task[None] | None) -> bool:
+    if attempt.is_cleanup:
+        return True
     attempt.is_cancelled = job is not None and not attempt.has_returned and job.cancel()
     return attempt.is_cancelled

@@ -53,6 +53,12 @@ class Attempt:
 
     any_was_cut_off: ClassVar[bool] = False
     """True once a shutdown has cut off an attempt in this process."""
+    is_run = False
+    """True for a workflow, which a cancellation only interrupts, so that it can clean up."""
+    is_cleanup = False
+    """True if the workflow's run was cancelled before this attempt, which thus goes on."""
+    is_unfinished = False
+    """True if the workflow has stopped without a result, and continues in another attempt."""
 
     def __init__(
         self, name: str, queue: str, message: Message, on_progress: Callable[[], None]
@@ -64,6 +70,8 @@ class Attempt:
         self.queue = queue
         self.message = message
         self.task_id = task_id_of(message)
+        self.tries = message.tries
+        """The attempts that the task has used. A workflow's recorded step resets them."""
         self.result_fields: Mapping[str, Any] | None = None
         """What the task's framework stores in the result, beside the return value."""
         self.has_returned = False

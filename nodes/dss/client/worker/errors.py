@@ -72,6 +72,8 @@ def retry_delay_s(error: BaseException, backoff_s: float) -> float:
 class TaskFailed(Exception):
     """`Task.result` raises this if the task has failed or was cancelled. The text has the reason.
 
+    In a workflow, a step that has failed for good raises it, and so does a failed child.
+
     Example:
         async def total_or_none(task: Task, message_id: str) -> int | None:
             try:
@@ -79,6 +81,27 @@ class TaskFailed(Exception):
             except TaskFailed:
                 return None
     """
+
+    def __init__(
+        self,
+        *args: object,
+        step: str | None = None,
+        error: str | None = None,
+        task_id: str | None = None,
+    ) -> None:
+        super().__init__(*args)
+        self.step = step
+        """In a workflow, the name of the step or the gather."""
+        self.error = error
+        """In a workflow, the type and text of the exception that the step or child has raised."""
+        self.task_id = task_id
+        """In a workflow, the id of the child."""
+
+    @property
+    def error_type(self) -> str | None:
+        """The name of the exception class in `error`, if it has one."""
+        name = (self.error or "").partition(":")[0]
+        return name if name.isidentifier() else None
 
 
 class TaskGone(TimeoutError):

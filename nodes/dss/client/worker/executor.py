@@ -8,7 +8,8 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final
 
 from dss.base.errors import TooLarge
-from dss.base.limits import BODY_BYTES_MAX
+from dss.base.journals import PARENT_HEADER
+from dss.base.limits import BODY_BYTES_MAX, CACHE_TTL_MS_MIN
 from dss.base.task_ids import fitting_name
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.error_groups import leaves_of
@@ -93,7 +94,9 @@ class Executor:
             attempt.is_ctrl_c = task.is_async and _has_ctrl_c(error)
             return await self._on_error(task, attempt, error)
         attempt.has_returned = True
-        if task.retry_policy.result_ttl is None:
+        if task.retry_policy.result_ttl is None and PARENT_HEADER not in call.message.headers:
+            return Succeeded()
+        if attempt.is_unfinished:
             return Succeeded()
         return await self._with_result(task, attempt, value)
 
@@ -142,7 +145,7 @@ class Executor:
                 heartbeats = self._subscription.heartbeats
                 heartbeats.finish(attempt.name, attempt.task_id, attempt.began_s, "cancelled")
                 await heartbeats.end()
-                await self._leases.await_kill(message, attempt.name)
+                await self._leases.await_kill(message, attempt.name, is_run=attempt.is_run)
             await attempt.stop_threads()
         await attempt.stop_subprocesses()  # Its threads may have started further ones.
         return Cancelled()
@@ -170,12 +173,12 @@ class Executor:
         if attempt.is_requeued and not is_rejected:
             return Requeued(self._shutdown.reason)
         reason = self._reason_of(task, attempt, error)
-        tries = attempt.message.tries
+        tries = attempt.tries
         attempts = 1 + task.retry_policy.retries
         if is_rejected or tries >= attempts:
             return Failed(reason, error, is_exhausted=not is_rejected)
         backoff_s = 0.0 if self._shutdown.is_grace_over else task.retry_policy.backoff_s(tries)
-        return Retried(reason, error, retry_delay_s(error, backoff_s), attempts)
+        return Retried(reason, error, retry_delay_s(error, backoff_s), tries, attempts)
 
     def _reason_of(self, task: _Task, attempt: Attempt, error: BaseException) -> str:
         if self._shutdown.is_grace_over:
@@ -194,7 +197,8 @@ def _result_of(task: _Task, attempt: Attempt, value: Any) -> StoredResult:
             "allowed. Store the data elsewhere, and return a reference",
             limit=BODY_BYTES_MAX,
         )
-    ttl_ms = round(1_000 * (task.retry_policy.result_ttl or 0))
+    # The result of a workflow's child goes to its parent, even if the task keeps none.
+    ttl_ms = round(1_000 * (task.retry_policy.result_ttl or 0)) or CACHE_TTL_MS_MIN
     return StoredResult(text, ttl_ms, fitting_name(task.name))
 
 

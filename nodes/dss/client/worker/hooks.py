@@ -150,7 +150,7 @@ class Hooks:
         needs_connections = task.is_async and django_has_databases()
         has_context = needs_connections or self._async_task or self._task
         if not has_context and task.retry_policy.timeout is None:
-            return await task.finish(task.function(*call.args, **call.kwargs))
+            return await task.finish(task._run(*call.args, **call.kwargs))
         async with AsyncExitStack() as stack:
             if needs_connections:
                 await stack.enter_async_context(own_connections())
@@ -162,17 +162,17 @@ class Hooks:
                 stack.enter_context(hook(call))
             stack.enter_context(attempt.time_limit)
             async with asyncio.timeout(task.retry_policy.timeout) as attempt.timeout:
-                return await task.finish(task.function(*call.args, **call.kwargs))
+                return await task.finish(task._run(*call.args, **call.kwargs))
         return None
 
     def _run_in_thread(self, task: TaskBase[..., Any], call: TaskCall) -> Any:
         needs_connections = django_has_databases()
         if not (needs_connections or self._task):
-            return task.function(*call.args, **call.kwargs)
+            return task._run(*call.args, **call.kwargs)
         with ExitStack() as stack:
             if needs_connections:
                 stack.enter_context(fresh_connections())
             for hook in self._task:
                 stack.enter_context(hook(call))
-            return task.function(*call.args, **call.kwargs)
+            return task._run(*call.args, **call.kwargs)
         return None

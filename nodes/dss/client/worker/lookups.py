@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from dss.base.backoff import Backoff
-from dss.base.errors import DssError, Forbidden, Indeterminate
+from dss.base.errors import DssError, Forbidden, Indeterminate, NotFound, Unavailable
 from dss.base.task_formats import CANCELLED_REASON, TASK_TEXT_CHARS_MAX
 from dss.base.task_ids import fitting_name, is_outbox_id, is_own_id
 from dss.base.task_states import TaskState
@@ -23,6 +23,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.queues import task_lookups
 from dss.client.queues.requests import QueueRequests
+from dss.client.queues.signals import send_signal
 from dss.client.queues.task_status import TaskStatus, status_of
 from dss.client.queues.task_waiting import UNDECIDED, request, wait_for_end
 from dss.client.worker.cached_results import may_be_cached, with_cached_outcome
@@ -135,6 +136,32 @@ class Lookup:
             return await self.cancel(wait)
         return await self._status_of(seen._replace(response=response))
 
+    async def signal(self, signal: Mapping[str, Any]) -> None:
+        """Send the result of `signal_arguments` to a run, which may still be in an outbox."""
+        if len(self._queues) == 1:
+            try:
+                return await self._signal_in(self._queues[0], self._id, signal)
+            except NotFound:
+                if not (self._may_have_row or self._owner):
+                    raise
+        deadline_s = clock_s() + WATCH_COMMIT_S
+        polls = count()
+        seen = await self._find()
+        while _is_pending(seen) or self._may_arrive(seen, WATCH_COMMIT_S):
+            if clock_s() >= deadline_s:
+                raise Unavailable(
+                    f"the run {self._id} has not reached its queue, so it got no signal: commit "
+                    "its transaction, start a worker that relays the outbox, and signal it again"
+                )
+            await asyncio.sleep(POLL_BACKOFF.delay_s(next(polls)))
+            seen = await self._find()
+        return await self._signal_in(seen.queue, seen.id or self._id, signal)
+
+    async def _signal_in(self, queue: str, known_id: str, signal: Mapping[str, Any]) -> None:
+        run = self._named(known_id)
+        del run["by"]
+        await send_signal(QueueRequests(self._client._queues, queue), run, signal)
+
     async def result(self, wait_s: float) -> StoredValue:
         """Wait for the task's end, and return its result. Raise as `Task.result` does."""
         if self._outboxes or is_outbox_id(self._id):
@@ -207,8 +234,7 @@ class Lookup:
                         return pending
                     raise
             else:
-                is_pending = seen.id is None and seen.response["state"] == TaskState.WAITING
-                if not (is_pending or self._may_arrive(seen, RESULT_COMMIT_S)):
+                if not (_is_pending(seen) or self._may_arrive(seen, RESULT_COMMIT_S)):
                     return seen
                 if clock_s() >= deadline_s:
                     return _Sighting(seen.queue, {"state": TaskState.WAITING})
@@ -387,6 +413,10 @@ def _queues_of(worker: TaskOwner) -> list[str]:
     if tasks and worker.queue not in queues[1:]:
         del queues[0]  # The bearer token need not allow a queue that the worker never uses.
     return list(dict.fromkeys(queues))
+
+
+def _is_pending(seen: _Sighting) -> bool:
+    return seen.id is None and seen.response["state"] == TaskState.WAITING
 
 
 def _is_absent(seen: _Sighting) -> bool:

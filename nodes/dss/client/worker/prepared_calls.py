@@ -33,8 +33,10 @@ _ENCODED_OPTIONS: Final = frozenset(NewMessage.__struct_fields__) - {"body"}
 """The options that `message_arguments` takes. The others already have the HTTP API's form."""
 
 
-class PreparedCall(msgspec.Struct, frozen=True):
+class PreparedCall[R = Any](msgspec.Struct, frozen=True):
     """A validated and encoded call of a task, from `Task.prepare`. Each send of it is a new task.
+
+    Its type parameter is the task's result, which `Run.gather` returns.
 
     Example:
         worker = Worker(client)

@@ -20,7 +20,7 @@ class StoredValue(msgspec.Struct, frozen=True):
     """The call of a Django task, because a record with a result no longer has its message."""
 
 
-_decode = msgspec.json.Decoder(StoredValue).decode
+decode_stored = msgspec.json.Decoder(StoredValue).decode
 
 
 def outcome_of(
@@ -46,7 +46,7 @@ def stored_value(response: Mapping[str, Any]) -> StoredValue | None:
         msgspec.ValidationError: a consumer in another language has stored something else.
     """
     if "result_json" in response:
-        return _decode(response["result_json"])
+        return decode_stored(response["result_json"])
     if "result" in response:
         return msgspec.convert(response["result"], StoredValue)
     return None

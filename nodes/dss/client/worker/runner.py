@@ -46,6 +46,8 @@ from dss.client.worker.settler import Settler
 from dss.client.worker.task_leases import TaskLeases
 from dss.client.worker.tasks import TaskBase
 from dss.client.worker.verdicts import Failed, Verdict
+from dss.client.worker.workflows.execution import Environment
+from dss.client.worker.workflows.executor import RunExecutor
 
 SEPARATE_START_S: Final = 0.25
 """How long the next task waits for the nodes to confirm the start of an `async def` task."""
@@ -135,6 +137,8 @@ class QueueRunner:
         self._executor = Executor(
             self._subscription, leases, context.hooks, self._shutdown, options.slots
         )
+        environment = Environment(self._subscription, leases, self._executor, self._shutdown)
+        self._run_executor = RunExecutor(environment, options.unknown_retries)
         self._settler = Settler(self._subscription, context.reporter, self._shutdown)
         self._jobs: dict[asyncio.Task[None], Message] = {}
         self._running: dict[str, Attempt] = {}
@@ -421,7 +425,8 @@ class QueueRunner:
             task.name, prepared.queue, message, self._subscription.heartbeats.hurry
         )
         current_attempt.set(attempt)
-        verdict = await self._executor.run(task, prepared, attempt)
+        executor = self._run_executor if task.is_workflow else self._executor
+        verdict = await executor.run(task, prepared, attempt)
         if attempt.is_left_running:
             self._settle_after_threads(attempt, verdict)
             return

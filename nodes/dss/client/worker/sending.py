@@ -57,7 +57,8 @@ class SendableTask[**P, R](TaskBase[P, R]):
         super().__init__(name, function, retry_policy, may_await=may_await)
         self._default = worker
         self.result_ttl_ms = round(1_000 * (retry_policy.result_ttl or 0))
-        self._kind = TaskKind(worker._framework, self.result_ttl_ms, fitting_name(name)).header
+        framework: Any = "workflow" if self.is_workflow else worker._framework
+        self._kind = TaskKind(framework, self.result_ttl_ms, fitting_name(name)).header
         self._set_options(options)
 
     def _set_options(self, options: Mapping[str, Any]) -> None:
@@ -75,7 +76,9 @@ class SendableTask[**P, R](TaskBase[P, R]):
         return name
 
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> PreparedCall:
-        """Validate and encode a call of the task for `Worker.send_many`. This needs no client.
+        """Validate and encode a call of the task for `Worker.send_many` or `Run.gather`.
+
+        This needs no client.
 
         Raises:
             Invalid: the arguments do not match the function's signature, or an option is invalid.

@@ -15,11 +15,13 @@ from dss.client.worker.forced_stops import Shutdown
 from dss.client.worker.reports import Failure, Reporter, failure_listeners
 from dss.client.worker.verdicts import (
     Cancelled,
+    Deferred,
     Failed,
     Requeued,
     Retried,
     Snoozed,
     Succeeded,
+    Suspended,
     Verdict,
 )
 
@@ -44,6 +46,7 @@ class Settler:
         """Report a verdict, and wait for the nodes. `attempt` is None if the task has not run."""
         outcome: Outcome
         reason = ""
+        request: Request | None = None
         match verdict:
             case Succeeded():
                 outcome = "succeeded"
@@ -71,12 +74,25 @@ class Settler:
                 text = "%s is requeued without using up an attempt: %s"
                 log_task(_log, logging.WARNING, label_of(self._queue, message), text, reason)
                 request = self._subscription.fail("release", message, reason=reason)
+            case Suspended():
+                outcome, reason = "snoozed", "its workflow is waiting"
+                self._leases.drop(message)
+            case Deferred():
+                outcome, reason = "snoozed", verdict.reason
+                level = logging.WARNING if verdict.is_first else logging.DEBUG
+                text = "%s of queue %r is left for another worker: %s"
+                log_task(_log, level, label_of(self._queue, message), text, self._queue, reason)
+                delay_ms = round(1_000 * verdict.delay_s)
+                request = self._subscription.fail(
+                    "release", message, delay_ms=delay_ms, reason=reason
+                )
             case _:
                 assert_never(verdict)
         if attempt is not None:
             heartbeats = self._subscription.heartbeats
             heartbeats.finish(attempt.name, attempt.task_id, attempt.began_s, outcome, reason)
-        await self._shutdown.confirmed(request)
+        if request is not None:
+            await self._shutdown.confirmed(request)
 
     def _nack(self, message: Message, retry: Retried) -> Request:
         is_requested = is_retry_request(retry.error)
@@ -85,7 +101,7 @@ class Settler:
         log_task(
             _log, logging.INFO if is_requested else logging.WARNING, label_of(self._queue, message),
             "%s failed, attempt %d of %d, retry in %.1f s: %s",
-            message.tries, retry.attempts, retry.delay_s, retry.reason,
+            retry.tries, retry.attempts, retry.delay_s, retry.reason,
             error=None if is_requested or is_cut_off else retry.error,
         )  # fmt: skip
         for listener in failure_listeners:

@@ -77,6 +77,8 @@ class TimeLimit(NamedTuple):
     """True if a user has cancelled the task."""
     task_id: bytes = b""
     """The id that the task's sender got. Texts are bytes, because Base64 has no spaces."""
+    is_run: bool = False
+    """True if the cancelled task is a workflow, which must run again to clean up."""
 
     def label(self, queue: str) -> TaskLabel:
         task_id = self.task_id.decode(errors="replace") or self.message_id
@@ -152,6 +154,8 @@ class SharedLeases(TaskLeases):
         super().__init__(queue, seconds)
         self._tables = tables
         self._index = index
+        self._limits: dict[str, TimeLimit] = {}
+        """The time limits of the running tasks, by receipt."""
 
     async def receive(self, max: int, wait: Duration | None) -> list[Message]:
         messages = await super().receive(max, wait)
@@ -170,10 +174,10 @@ class SharedLeases(TaskLeases):
             for started in (False, True):
                 self._tables.receipts.discard(Receipt(self._index, message.receipt, started))
 
-    async def await_kill(self, message: Message, name: str) -> None:
-        """Have the parent kill this process, and then acknowledge the cancelled task's message."""
+    async def await_kill(self, message: Message, name: str, *, is_run: bool = False) -> None:
+        """Have the parent kill this process, and then settle the cancelled task's message."""
         receipt = Receipt(self._index, message.receipt)
-        limit = TimeLimit(receipt, message.id, 0, 0, None, is_cancelled=True)
+        limit = TimeLimit(receipt, message.id, 0, 0, None, is_cancelled=True, is_run=is_run)
         self._tables.time_limits.add(limit._replace(**_identity(name, message)))
         await asyncio.Event().wait()
 
@@ -192,11 +196,19 @@ class SharedLeases(TaskLeases):
             os.getpid(),
             **_identity(name, message),
         )
+        self._limits[message.receipt] = limit
         self._tables.time_limits.add(limit)
         try:
             yield
         finally:
+            self._tables.time_limits.discard(self._limits.pop(message.receipt))
+
+    def reset_attempts(self, message: Message, policy: RetryPolicy) -> None:
+        """Let the parent retry a workflow that it kills, although this was its last attempt."""
+        if message.tries > 1 and (limit := self._limits.get(message.receipt)) is not None:
+            self._limits[message.receipt] = limit._replace(backoff_s=policy.backoff_s(1))
             self._tables.time_limits.discard(limit)
+            self._tables.time_limits.add(self._limits[message.receipt])
 
 
 class LeaseKeeper:
@@ -264,6 +276,9 @@ class LeaseKeeper:
 
     async def _fail(self, limit: TimeLimit) -> None:
         queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text
+        if limit.is_cancelled and limit.is_run:
+            await queue.release(receipt, check=False)
+            return
         if limit.is_cancelled:
             await queue.ack(receipt, check=False, ending=Ending("cancelled"))
             return

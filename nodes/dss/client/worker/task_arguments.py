@@ -5,7 +5,7 @@ import operator
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, reduce
-from types import UnionType
+from types import NoneType, UnionType
 from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
@@ -52,6 +52,13 @@ class ArgumentConverter:
         self._function = function
         self.signature = signature_of(function)
         self._last: _Binding | None = None
+
+    @classmethod
+    def of_result(cls, function: Callable[..., Any]) -> ArgumentConverter:
+        """Return a converter of only a function's results. It does not keep the function alive."""
+        converter = cls("", lambda: None)
+        converter._result = cls("", function)._result
+        return converter
 
     # --- annotations ------------------------------------------------------------------------
 
@@ -215,6 +222,8 @@ class ArgumentConverter:
     def encode_result(self, value: Any) -> codec.Encoded:
         """Encode a return value. Raise TypeError or ValueError if it has no JSON form."""
         kind = self._result.kind
+        if type(value) in (int, bool, NoneType) and (kind is Any or kind is type(value)):
+            return codec.Encoded(value)
         with suppress(Exception):  # Without that, `encode` refuses the subclass.
             value = narrowed(value, kind) if has_named_fields(kind) else value
         try:
@@ -240,6 +249,13 @@ class ArgumentConverter:
             return _decode(data, hints, kind)
         except codec.Mismatch as error:
             raise self._invalid(self._result, f"the task has succeeded, but {error}") from None
+
+    def restore_result(self, data: Any, hints: Any) -> Any:
+        """Do as `decode_result` for a workflow's step, but raise `codec.Mismatch`."""
+        kind = self._result.kind
+        if hints is None and (kind is Any or (kind is type(data) and kind in SCALARS)):
+            return data
+        return _decode(data, hints, kind)
 
     def _invalid(self, parameter: _Parameter, problem: str) -> Invalid:
         subject = "result" if parameter is self._result else f"argument {parameter.name!r}"

@@ -21,6 +21,9 @@ class TaskLeases(Leases):
     def publish_start(self, message: Message) -> None:
         """Record that the message's task runs."""
 
+    def reset_attempts(self, message: Message, policy: RetryPolicy) -> None:
+        """Record that the message's workflow is in its first attempt again."""
+
     def time_limit(
         self, message: Message, name: str, policy: RetryPolicy, cleanup_s: float = 0.0
     ) -> AbstractContextManager[None]:
@@ -34,5 +37,5 @@ class TaskLeases(Leases):
             log_task(_log, logging.WARNING, label_of(self.queue.name, message), text)
         return nullcontext()
 
-    async def await_kill(self, message: Message, name: str) -> None:
+    async def await_kill(self, message: Message, name: str, *, is_run: bool = False) -> None:
         """Have this process killed for a cancelled task. Return if there is no parent to do so."""

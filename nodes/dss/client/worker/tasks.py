@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from dss.base.backoff import Backoff
 from dss.base.error_text import TIMEOUT_REASON_START
@@ -73,6 +73,8 @@ def timeout_reason(timeout_s: float) -> str:
 class TaskBase[**P, R]:
     """A task's function and options, and the format of its messages."""
 
+    is_workflow: ClassVar[bool] = False
+
     def __init__(
         self, name: str, function: Callable[P, R], retry_policy: RetryPolicy, *, may_await: bool
     ) -> None:
@@ -83,6 +85,11 @@ class TaskBase[**P, R]:
         self._may_await = may_await
         self._converter = ArgumentConverter(name, function)
         self.__doc__ = function.__doc__
+        self._run = self._entry_point()
+
+    def _entry_point(self) -> Callable[..., Any]:
+        """Return what a worker calls with a message's arguments."""
+        return self.function
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function directly in this process, as a test would."""

@@ -20,6 +20,8 @@ class Retried:
     reason: str
     error: BaseException
     delay_s: float
+    tries: int
+    """How many attempts the task has used."""
     attempts: int
     """How many attempts the task is allowed."""
 
@@ -54,4 +56,19 @@ class Requeued:
     reason: str
 
 
-type Verdict = Succeeded | Retried | Snoozed | Failed | Cancelled | Requeued
+@dataclass(slots=True)
+class Suspended:
+    """A workflow's run waits, and this worker no longer has its lease."""
+
+
+@dataclass(slots=True)
+class Deferred:
+    """A workflow's run is left for another worker, and the attempt does not count."""
+
+    reason: str
+    delay_s: float
+    is_first: bool = True
+    """False if an earlier attempt has logged the same problem."""
+
+
+type Verdict = Succeeded | Retried | Snoozed | Failed | Cancelled | Requeued | Suspended | Deferred

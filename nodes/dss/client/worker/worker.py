@@ -13,7 +13,7 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, Unpack, overload
 
 from dss.base.errors import Invalid
 from dss.base.redaction import conceal
@@ -26,6 +26,7 @@ from dss.client.keywords import (
     TaskKeywords,
     TaskSendKeywords,
 )
+from dss.client.queues.signals import signal_arguments
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import Cancellations, TaskStatus
 from dss.client.user_code import run_user_code
@@ -44,6 +45,7 @@ from dss.client.worker.sending import RESULT_WAIT_S, SendableTask, SendBody
 from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
 from dss.client.worker.thread_sends import BlockingInThreads, BlockingSendMany, WorkerLoop
+from dss.client.worker.workflows.workflow import WorkflowBase, without_run
 
 
 class Task[**P, R](SendableTask[P, R]):
@@ -194,6 +196,68 @@ class ConvertingTask[**P, R](Task[P, R]):
 
         async def result(self, message_id: str, *, wait: Duration | None = ...) -> Any: ...
 
+        @overload
+        def prepare[**Q, T](
+            self: Task[Q, Coroutine[Any, Any, T]], *args: Q.args, **kwargs: Q.kwargs
+        ) -> PreparedCall[T]: ...
+
+        @overload
+        def prepare(self, *args: P.args, **kwargs: P.kwargs) -> PreparedCall[R]: ...
+
+        def prepare(self, *args: Any, **kwargs: Any) -> PreparedCall: ...
+
+
+class Workflow[**P, R](WorkflowBase[P, R], ConvertingTask[P, R]):
+    """A task whose steps are recorded, from `Worker.workflow`. Each call of it is a *run*.
+
+    It has the methods of `Task`, whose arguments omit the function's first parameter, the `Run`.
+
+    Example:
+        worker = Worker(client)
+
+        @worker.workflow("refund")
+        async def refund(run: Run, order: int) -> None:
+            if await run.signal("approval", type=bool):
+                await run.step("pay", print, "refunding", order)
+
+        async def request_and_approve(order: int) -> None:
+            run_id = await refund.send(order)
+            await refund.signal(run_id, "approval", True)
+    """
+
+    def __init__(
+        self,
+        name: str,
+        function: Callable[P, R],
+        retry_policy: RetryPolicy,
+        worker: Worker,
+        **options: Any,
+    ) -> None:
+        super().__init__(name, function, retry_policy, worker, **options)
+        vars(self).pop("__call__", None)
+        vars(self)["signal"] = BlockingInThreads.of(
+            self.signal, worker._sending_loop, worker.connected
+        )
+
+    async def signal(
+        self, run_id: str, name: str, value: Any = None, *, dedup_id: str | None = None
+    ) -> None:
+        """Send a value to a run, for its `Run.signal` with this name. It need not be waiting yet.
+
+        In a `def` task, step or handler, this method blocks.
+
+        Args:
+            run_id: the id that `send` returned.
+            value: JSON, a dataclass or a model. The run converts it to the `type` that it expects.
+            dedup_id: the run ignores further signals with this id.
+
+        Raises:
+            NotFound: this workflow has no such run.
+            Conflict: the run has ended, or is a dead letter.
+        """
+        signal = await run_user_code(signal_arguments, name, value, dedup_id)
+        await self._lookup(run_id, self._worker.connected()).signal(signal)
+
 
 class Worker(LifespanWorker):
     """Receives task messages from queues, and calls the functions registered with `task`.
@@ -239,7 +303,7 @@ class Worker(LifespanWorker):
         vars(self)["send_many"] = BlockingSendMany.of(
             self.send_many, self._sending_loop, self.connected
         )
-        for method in (self.status, self.cancel):
+        for method in (self.status, self.cancel, self.signal):
             vars(self)[method.__name__] = BlockingInThreads.of(
                 method, self._sending_loop, self.connected
             )
@@ -296,6 +360,27 @@ class Worker(LifespanWorker):
 
         return add
 
+    def workflow[**P, R](
+        self, name: str, *, convert: bool = True, **options: Unpack[TaskKeywords]
+    ) -> Callable[[Callable[Concatenate[Any, P], R]], Workflow[P, R]]:
+        """Return a decorator that registers a function as the workflow `name`.
+
+        The function's first argument is a `Run`, or a `dss.client.sync.Run` if it is `def`. The
+        options are those of `task`. Each step has all the `retries`. `timeout` limits each
+        execution between two waits, and never includes the waiting.
+        """
+        queue = options.pop("queue", None)
+        retry_policy = RetryPolicy.of(name, convert=convert, **options)  # type: ignore[misc]
+        send_options = {} if queue is None else {"queue": queue}
+
+        def add(function: Callable[Concatenate[Any, P], R]) -> Workflow[P, R]:
+            function_of_task = without_run(name, function)
+            workflow = Workflow(name, function_of_task, retry_policy, self, **send_options)
+            self.add(workflow)
+            return workflow
+
+        return add
+
     async def send_many(self, calls: Iterable[PreparedCall]) -> list[str]:
         """Enqueue calls from `Task.prepare` in batches, and return their ids in the same order.
 
@@ -329,6 +414,13 @@ class Worker(LifespanWorker):
     async def cancel(self, task_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
         """Do as `Task.cancel` for a call of any of the worker's tasks."""
         return await worker_lookup(self, task_id, self.connected()).cancel(wait)
+
+    async def signal(
+        self, run_id: str, name: str, value: Any = None, *, dedup_id: str | None = None
+    ) -> None:
+        """Do as `Workflow.signal` for a run of any of the worker's workflows."""
+        signal = await run_user_code(signal_arguments, name, value, dedup_id)
+        await worker_lookup(self, run_id, self.connected()).signal(signal)
 
     async def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`, then shut down gracefully.

@@ -1,0 +1,63 @@
+"""Finds out whether the threads of a `def` workflow can continue.
+
+A *branch* is the thread of the workflow's function, or any thread that has called the `Run`. Python
+does not record which code has started a thread. A thread that is newer than the execution may thus
+be a branch too, and gets some time to make its first call.
+"""
+
+import asyncio
+import sys
+import threading
+from collections.abc import Collection
+from typing import Final
+
+from dss.client.worker.workflows.scheduler import Activity
+
+SETTLE_S: Final = 0.05
+"""How long threads must have been blocked, because one of them may just have been notified."""
+FIRST_CALL_S: Final = 2.0
+"""How long a new thread that is working delays a suspension."""
+_BLOCKING_MODULES: Final = ("threading", "queue", "concurrent.futures.thread")
+
+
+class ThreadBranches:
+    """The branches of one execution. Create it in the thread of the workflow's function."""
+
+    is_single = True
+    """The reaction of a thread to a result cannot be awaited, so results have no order."""
+
+    def __init__(self) -> None:
+        self.calling: set[int] = set()
+        """The threads that are in a method of the `Run`."""
+        self._callers = {threading.current_thread()}
+        self._earlier = set(threading.enumerate())
+
+    def enter(self) -> None:
+        """Record that the current thread calls the `Run`."""
+        self._callers.add(threading.current_thread())
+        self.calling.add(threading.get_ident())
+
+    def leave(self) -> None:
+        self.calling.discard(threading.get_ident())
+
+    def caller(self) -> object:
+        return asyncio.current_task()
+
+    def activity(self, parked: Collection[object], quiet_s: float) -> Activity:
+        calling = self.calling.copy()
+        if len(calling) != len(parked):
+            return Activity.RUNNING
+        threads = self._callers.copy()
+        if quiet_s < FIRST_CALL_S:
+            new = set(threading.enumerate()) - self._earlier
+            threads.update(thread for thread in new if not thread.name.startswith("dss"))
+        others = [one.ident for one in threads if one.is_alive() and one.ident not in calling]
+        if not others:
+            return Activity.BLOCKED
+        frames = sys._current_frames()
+        modules = [frames[ident].f_globals.get("__name__") for ident in others if ident in frames]
+        is_blocked = quiet_s >= SETTLE_S and all(name in _BLOCKING_MODULES for name in modules)
+        return Activity.PROBABLY_BLOCKED if is_blocked else Activity.RUNNING
+
+    def timeouts_around(self, branch: object) -> list[asyncio.Timeout]:
+        return []
