@@ -8,6 +8,7 @@ What clients and nodes must agree on, which includes every limit that the manual
 * `levels.py`: the feature levels.
 * `sizes.py`: parses sizes such as `64MiB`.
 * `task_ids.py` and `task_states.py`: the id, the headers and the states of a task.
+* `journals.py`: the entries of a workflow run's journal.
 * `bearer.py`, `client_identity.py`, `installation.py`: the HTTP headers that identify each side.
 * `compact_encoding.py`, `heartbeats.py`, `overload.py`: parts of the stream protocol.
 * `large_references.py`: the reference to a value that is stored in chunks.
@@ -21,6 +22,6 @@ Tools that both sides use:
 * `websocket.py`, `sockets.py`, `trust.py`: WebSocket framing, socket progress, and TLS trust rules.
 * `backoff.py`, `clock.py`, `tasks.py`: retry delays, the lease clock, and background tasks.
 * `init_process.py`: the duties of a container's process 1.
-* `cron_steps.py`: finds the steps of a cron expression that cannot mean what they say.
+* `cron.py`, `cron_steps.py`: the run times of a cron expression, and its steps that cannot work.
 * `escapes.py`, `redaction.py`: keep control characters and secrets out of logs and errors.
 """

@@ -58,6 +58,7 @@ from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.progress import report_progress
+from dss.client.worker.stored_schedules import Schedules, StoredSchedule
 from dss.client.worker.worker import Task, Worker, Workflow
 from dss.client.worker.workflows.errors import RunCancelled
 from dss.client.worker.workflows.run import Run
@@ -67,10 +68,11 @@ __all__ = [
     "DeadLetter", "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held",
     "Indeterminate", "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message",
     "NewMessage", "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue",
-    "Rate", "Reject", "RelatedTask", "Result", "Retry", "Run", "RunCancelled", "RwLock", "Session",
-    "Snooze", "StepStatus", "Task", "TaskCall", "TaskFailed", "TaskGone", "TaskState", "TaskStatus",
-    "TooLarge", "Unauthenticated", "Unavailable", "Worker", "Workflow", "WrongRole", "cached",
-    "clock_s", "connect", "report_progress",
+    "Rate", "Reject", "RelatedTask", "Result", "Retry", "Run", "RunCancelled", "RwLock",
+    "Schedules", "Session", "Snooze", "StepStatus", "StoredSchedule", "Task", "TaskCall",
+    "TaskFailed", "TaskGone", "TaskState", "TaskStatus", "TooLarge", "Unauthenticated",
+    "Unavailable", "Worker", "Workflow", "WrongRole", "cached", "clock_s", "connect",
+    "report_progress",
 ]  # fmt: skip
 
 escapes.escape_client_logs()

@@ -44,11 +44,16 @@ def headers_of(span: Span) -> dict[str, str]:
     }
 
 
-def with_headers(message: dict[str, Any], added: Mapping[str, str]) -> dict[str, Any]:
+def with_headers(
+    message: dict[str, Any], added: Mapping[str, str], *, reserved: int = 0
+) -> dict[str, Any]:
     """Return a message's request arguments with as many of the `added` headers as fit.
 
     The application's headers take precedence. If they already carry a trace context, as when an
     outbox sends stored messages, the message keeps that context.
+
+    Args:
+        reserved: how many headers the node adds.
     """
     own = message.get("headers", {})
     if not isinstance(own, dict):
@@ -57,7 +62,7 @@ def with_headers(message: dict[str, Any], added: Mapping[str, str]) -> dict[str,
         return message
     headers = dict(own)
     for name, value in added.items():
-        if len(headers) < HEADERS_MAX:
+        if len(headers) + reserved < HEADERS_MAX:
             headers.setdefault(name, value)
     traced = {**message, "headers": headers}
     return traced if size_of(traced) <= _MESSAGE_BYTES_MAX else message

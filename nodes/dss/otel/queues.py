@@ -69,7 +69,12 @@ def start_send(queue: str, more: Attributes | None = None) -> tuple[Span, Scope]
     """Start a producer span, and return it with the scope in which sends carry its context."""
     attributes = attributes_of(queue, "send", "send") | (more or {})
     span = spans.start(f"send {queue}", SpanKind.PRODUCER, attributes)
-    return span, sdk_scope(span, context.set_value(_HEADERS, messaging.headers_of(span)))
+    return span, sending_scope(span)
+
+
+def sending_scope(span: Span) -> Scope:
+    """Return the scope of a producer span, in which `trace_headers` returns its context."""
+    return sdk_scope(span, context.set_value(_HEADERS, messaging.headers_of(span)))
 
 
 def _send(on_result: Callable[[Span, Any], None]) -> Wrap:

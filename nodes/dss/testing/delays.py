@@ -5,7 +5,7 @@ in the order that real time would give them.
 """
 
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Container, Iterator, Mapping
 from contextlib import suppress
 from itertools import takewhile
 from typing import Any, Final, Literal, NamedTuple, get_args
@@ -47,6 +47,8 @@ class DelaySkipper:
     def __init__(self, skip: Skip, timeout_s: float, *, only_backoffs: bool) -> None:
         if skip not in get_args(Skip):
             raise Invalid(f'skip is "backoffs", "all" or "nothing", not {skip!r:.60}')
+        self.ignored: Container[tuple[str, str]] = ()
+        """The queues and ids of messages whose delays are not to be skipped."""
         self._skip = skip
         self._only_backoffs = only_backoffs
         self._limit_s = timeout_s * _TIMEOUT_SLACK
@@ -77,8 +79,10 @@ class DelaySkipper:
         """Return the delayed messages, starting with the one that is due next."""
         found, skipped_before_s = [], {}
         for name in queues:
-            async for item in _delayed_items(client.queue(name)):
+            async for item in delayed_items(client.queue(name)):
                 if self._only_backoffs and not _has_backoff(item):
+                    continue
+                if (name, item["id"]) in self.ignored:
                     continue
                 delay = name, item["id"], item["deliveries"]
                 skipped_before_s[delay] = self._skipped_before_s.get(delay, self._skipped_s)
@@ -118,10 +122,11 @@ class DelaySkipper:
 
 async def count_chosen_delays(queue: Queue) -> int:
     """Return how many of a queue's delayed messages wait for something other than a backoff."""
-    return sum([not _has_backoff(item) async for item in _delayed_items(queue)])
+    return sum([not _has_backoff(item) async for item in delayed_items(queue)])
 
 
-async def _delayed_items(queue: Queue) -> AsyncIterator[Mapping[str, Any]]:
+async def delayed_items(queue: Queue) -> AsyncIterator[Mapping[str, Any]]:
+    """Yield the delayed messages of a queue, as `peek` describes them."""
     args: dict[str, Any] = {"state": "delayed", "limit": LIST_ITEMS_MAX, "body_bytes_max": 0}
     while True:
         page = await requests_of(queue).call("peek", args)

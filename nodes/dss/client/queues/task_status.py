@@ -108,7 +108,7 @@ class TaskStatus:
     key: str | None = None
     """The message's key."""
     reason: str | None = None
-    """Why the task waits, such as `delay`, `retry`, `no_worker`, or `workflow` for a run's wait."""
+    """Why the task waits, such as `delay`, `retry`, `no_worker`, or `workflow` for a run."""
     detail: str | None = None
     """That reason as a phrase for people."""
     attempts: int | None = None

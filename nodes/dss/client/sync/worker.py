@@ -16,6 +16,7 @@ from dss.client.queues.snooze import Delay
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import Cancellations, TaskStatus
 from dss.client.sync.loop_thread import LoopThread
+from dss.client.sync.schedules import Schedules
 from dss.client.worker.base import WorkerBase, log_to_terminal
 from dss.client.worker.lookups import Lookup, worker_lookup
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
@@ -185,7 +186,7 @@ class Workflow[**P, R](WorkflowBase[P, R], ConvertingTask[P, R]):
     def signal(
         self, run_id: str, name: str, value: Any = None, *, dedup_id: str | None = None
     ) -> None:
-        """Send a value to a run, for its `Run.signal` with this name. It need not be waiting yet."""
+        """Send a value to a run, for its `Run.signal` with this name. It need not wait yet."""
         signal = signal_arguments(name, value, dedup_id)
         self._worker.connected().run(lambda inner: self._lookup(run_id, inner).signal(signal))
 
@@ -245,7 +246,7 @@ class Worker(WorkerBase[BlockingClient]):
         send_options = {} if queue is None else {"queue": queue}
 
         def add(function: Callable[Concatenate[Run, P], R]) -> Workflow[P, R]:
-            function_of_task = without_run(name, function)
+            function_of_task: Callable[P, R] = without_run(name, function)
             workflow = Workflow(name, function_of_task, retry_policy, self, **send_options)
             self.add(workflow)
             return workflow
@@ -274,6 +275,11 @@ class Worker(WorkerBase[BlockingClient]):
         """Do as `Workflow.signal` for a run of any of the worker's workflows."""
         signal = signal_arguments(name, value, dedup_id)
         self.connected().run(lambda inner: worker_lookup(self, run_id, inner).signal(signal))
+
+    @property
+    def schedules(self) -> Schedules:
+        """The schedules that the cluster stores, which any process can change at run time."""
+        return Schedules(self)
 
     def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`. Log to stderr unless logging is set up."""

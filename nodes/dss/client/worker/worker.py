@@ -43,6 +43,7 @@ from dss.client.worker.processes import Parent
 from dss.client.worker.program_exit import exit_now, supervise_exit
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask, SendBody
 from dss.client.worker.stop_signals import stopped_by_signals
+from dss.client.worker.stored_schedules import Schedules
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
 from dss.client.worker.thread_sends import BlockingInThreads, BlockingSendMany, WorkerLoop
 from dss.client.worker.workflows.workflow import WorkflowBase, without_run
@@ -374,7 +375,7 @@ class Worker(LifespanWorker):
         send_options = {} if queue is None else {"queue": queue}
 
         def add(function: Callable[Concatenate[Any, P], R]) -> Workflow[P, R]:
-            function_of_task = without_run(name, function)
+            function_of_task: Callable[P, R] = without_run(name, function)
             workflow = Workflow(name, function_of_task, retry_policy, self, **send_options)
             self.add(workflow)
             return workflow
@@ -421,6 +422,11 @@ class Worker(LifespanWorker):
         """Do as `Workflow.signal` for a run of any of the worker's workflows."""
         signal = await run_user_code(signal_arguments, name, value, dedup_id)
         await worker_lookup(self, run_id, self.connected()).signal(signal)
+
+    @property
+    def schedules(self) -> Schedules:
+        """The schedules that the cluster stores, which any process can change at run time."""
+        return Schedules(self, self.connected, self._sending_loop)
 
     async def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`, then shut down gracefully.

@@ -119,7 +119,7 @@ class RunExecutor:
         return Cancelled() if is_cleanup else verdict
 
     async def _note_failure(self, execution: Execution, causes: list[str]) -> None:
-        """Record which steps a redrive runs again: the causes, and the ends that no code handled."""
+        """Record which steps a redrive runs again: the causes, and later unhandled ends."""
         journal = execution.journal
         first = min(journal.positions[name] for name in causes)
         unhandled = set(execution.unseen_failures)

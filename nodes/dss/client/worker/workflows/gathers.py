@@ -140,7 +140,8 @@ class Gather(Operation):
         if self._calls:
             if is_retry:
                 await self._wait(self)
-            await self._upload(is_new=waiting is None, is_retry=is_retry)
+            if waiting is None or state is None or (state.unsent and not state.is_done):
+                await self._upload(is_new=waiting is None, is_retry=is_retry)
             await self._wait(self)
         value = msgspec.json.encode(self._plan).decode()
         if self._plan.fail_fast and (failure := self._first_failure()) is not None:
@@ -155,8 +156,6 @@ class Gather(Operation):
         if is_new:
             steps.append(self._entry("waiting", value=msgspec.json.encode(self._plan).decode()))
         elif state is not None:
-            if state.is_done or not state.unsent:
-                return
             start = state.first_unsent
         action = "retry" if is_retry else "send"
         for children in self._batches(start):

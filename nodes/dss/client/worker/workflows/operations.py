@@ -169,8 +169,8 @@ class Operation(ABC):
             raise _Cancellation
         if wake is Wake.REFUSED:
             raise InvalidStep(
-                f"step {self.name!r} waits inside asyncio.timeout or wait_for, which cannot outlast "
-                "a suspension: pass `timeout` to run.signal, or race the step against run.sleep"
+                f"step {self.name!r} waits inside asyncio.timeout or wait_for, which cannot "
+                "outlast a suspension: pass `timeout` to run.signal, or race it against run.sleep"
             )
 
     def _entry(self, state: StepState, **fields: Any) -> Step:

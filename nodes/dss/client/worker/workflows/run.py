@@ -113,7 +113,7 @@ class Run(RunBase):
         """Send tasks or workflows once, wait for their ends, and return their results in order.
 
         The children run on their own queues, with their own retries, and need no `result_ttl`.
-        They inherit the run's `key`, unless they have one, or their queue is ordered or partitioned.
+        A child without a `key` inherits the run's, unless its queue is ordered or partitioned.
 
         Args:
             calls: up to 100,000 results of `Task.prepare`, the same in each execution. For many,

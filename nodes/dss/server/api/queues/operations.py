@@ -9,6 +9,8 @@ from dss.server.api.queues import (
     listing,
     messages,
     restore,
+    runs,
+    schedules,
     settings,
     settlements,
     stats,
@@ -28,8 +30,10 @@ ROUTES: Final[tuple[Route, ...]] = (
     *browsing.DEAD_LETTER_ROUTES,
     *task_life.ROUTES,
     task_results.ROUTE,
+    *runs.ROUTES,
     *tasks.ROUTES,
     *workers.ROUTES,
+    *schedules.ROUTES,
     *restore.ROUTES,
 )
 """In the order of `/openapi.json` and the manual."""

@@ -1,6 +1,6 @@
 """The replicated state machine of one queue partition, with at-least-once delivery.
 
-`QueueMachine` combines eleven classes over one state:
+`QueueMachine` combines these classes over one state:
 
 * `Partition` (`partition.py`): the state, and the transitions that all commands share.
 * `Sends` (`sends.py`): adds, withdraws and purges messages. `Restores` (`restores.py`) extends it,
@@ -10,6 +10,8 @@
 * `Cancellations` (`cancellations.py`): cancels messages, and holds a queue meanwhile.
 * `Retention` (`retention.py`): trims the ended records.
 * `Controls` (`controls.py`): pauses a queue or a key, and gives a key its own settings.
+* `Schedules` (`schedules.py`): stores schedules in `schedule_store.py`, and sends their runs. Its
+  commands are in `schedule_commands.py`, which `codec.py` combines with the others.
 * `Backups` (`backups.py`): keeps the marks of running backups.
 * `QueueMachine` (`machine.py`): dispatches the commands of `commands.py`. Start reading here.
 
@@ -25,6 +27,7 @@ The other modules hold and read the state:
 * Tasks (docs/internals/tasks.md): `task_rows.py` indexes their rows, and `task_tables.py` has their
   aliases and tombstones. `record_store.py` keeps the ended records of `task_records.py` in pages,
   which `page_groups.py` indexes. `task_lookup.py` and `task_selection.py` read them.
+* Workflows (docs/internals/workflows.md): the package `workflows`, with further handlers.
 * Order: `keys.py` for ordered queues; `fairness.py`, `turns.py` and `fair_index.py` for fair ones.
 * Limits: `flow.py`, with the token buckets of `buckets.py`, the refunds of `refunds.py`, and the
   settings of single keys in `overrides.py`.

@@ -39,7 +39,7 @@ from dss.server.core.payloads import LivePayloads, PayloadBuffer, Payloads
 from dss.server.core.queues import legacy_snapshots, sizes, snapshots, task_snapshots, views
 from dss.server.core.queues.backups import Backups
 from dss.server.core.queues.blocks import OUTCOME, ROW_OVERHEAD_BYTES, SENT, Deadline
-from dss.server.core.queues.cancellations import Cancellations
+from dss.server.core.queues.codec import queue_codec
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
@@ -81,12 +81,11 @@ from dss.server.core.queues.commands import (
     TrimHistory,
     TrimRecords,
     Withdraw,
-    queue_codec,
 )
 from dss.server.core.queues.controls import Controls
 from dss.server.core.queues.fair_index import FairIndex
-from dss.server.core.queues.invariants import check_queue, check_records
-from dss.server.core.queues.marks import sequences_after
+from dss.server.core.queues.invariants import check_queue, check_records, check_workflows
+from dss.server.core.queues.marks import UNSEALED, sequences_after
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receives import Receives
@@ -94,11 +93,25 @@ from dss.server.core.queues.record_store import RecordStore
 from dss.server.core.queues.records import DELAYED, LEASED, Counters, Record
 from dss.server.core.queues.restores import Restores
 from dss.server.core.queues.retention import Retention
+from dss.server.core.queues.schedule_store import ScheduleStore
+from dss.server.core.queues.schedules import Schedules
 from dss.server.core.queues.sends import DEDUP_SWEEP_IDS
-from dss.server.core.queues.settlements import Settlements
 from dss.server.core.queues.timers import NEVER_MS
 from dss.server.core.queues.unique import unique_hash
 from dss.server.core.queues.unix_clock import UnixClock
+from dss.server.core.queues.workflows import snapshots as workflow_snapshots
+from dss.server.core.queues.workflows.children import Children
+from dss.server.core.queues.workflows.commands import (
+    ArchiveRun,
+    CloseLink,
+    RecordSteps,
+    ReportChildren,
+    SendChildren,
+    SignalRun,
+    SweepLink,
+)
+from dss.server.core.queues.workflows.parents import Parents
+from dss.server.core.queues.workflows.store import Images
 
 SNAPSHOT_BUFFER_BYTES: Final = MIB
 """About the most buffered payloads that a snapshot holds, because a spill precedes it."""
@@ -108,12 +121,12 @@ _REPLACED: Final = (
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
     "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms", "drops", "_dropped",
     "history_totals", "recent_endings", "unix_clock", "_cancelling", "marks", "pinned_totals",
-    "records",
+    "records", "schedules", "workflows",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
 
-class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Controls, Backups):
+class QueueMachine(Restores, Schedules, Children, Receives, Parents, Retention, Controls, Backups):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int) -> None:
@@ -126,6 +139,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         if a log entry has been applied since.
         """
         self._handlers: dict[type, Callable[[Any], Result]] = {
+            **self._schedule_handlers(),
             Configure: self._configure,
             Drop: self._drop,
             Send: self._send,
@@ -165,6 +179,13 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             TrimRecords: self._trim_records,
             RefuseResults: self._refuse_results,
             RestoreRecords: self._restore_records,
+            RecordSteps: self._record_steps,
+            SignalRun: self._signal_run,
+            SendChildren: self._send_children,
+            ReportChildren: self._report_children,
+            SweepLink: self._sweep_link,
+            CloseLink: self._close_link,
+            ArchiveRun: self._archive_run,
         }
 
     # --- Machine ---
@@ -183,6 +204,8 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             self._expire_marks()
         handlers = self._handlers
         results = [handlers[type(command)](command) for command in commands]
+        if self.workflows.has_edits:
+            self._finish_workflow_edits()
         if self.records.full:
             self.records.close_pages(self._close_page)
         return results
@@ -267,8 +290,9 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         fair = filter(None, [self._queues[name].messages.fair for name in self._refills_ms])
         buckets = sum([len(keys.buckets) for keys in fair])
         rows = self._totals.messages + self.history_totals.messages + self.pinned_totals.messages
-        size = self.payloads.size + self.records.totals.memory
+        size = self.payloads.size + self.records.totals.memory + self.schedules.memory
         tables = sum([queue.tasks.memory for queue in self._in_use.values()]) // sizes.ALIAS_BYTES
+        rows += len(self.workflows.runs.items) + len(self.workflows.links.items)
         return rows + self._totals.dedup_ids + buckets + tables + size // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
@@ -285,7 +309,9 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             drops=(self.drops, self._dropped),
             clock_offsets=self.unix_clock.offsets,
             marks=self.marks,
+            schedules=self.schedules,
             records=self.records,
+            workflows=self.workflows,
         )
 
     def restore(self, data: SnapshotData) -> None:
@@ -337,7 +363,14 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
             self._wall_offset_ms, self._has_wall_clock = state.wall_clock
             self.drops, self._dropped = state.drops
             self.unix_clock = UnixClock(state.clock_offsets)
+            self.schedules = ScheduleStore(state.schedules)
             self.marks = snapshots.load_marks(state, self.pinned_totals)
+            if state.workflows is not None:
+                self.workflows = workflow_snapshots.load(state.workflows)
+            else:
+                for backup, mark in self.marks.items():
+                    through = None if mark.through == UNSEALED else mark.through
+                    self.workflows.images[backup] = Images(through)
             if state.tasks is not None:
                 self.records = task_snapshots.load_records(state.tasks, spilled, replaced)
                 for tables in state.tasks.tables:
@@ -356,7 +389,7 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     @property
     def payload_bytes(self) -> int:
         rows = _disk_bytes(self._totals) + self.history_bytes + _disk_bytes(self.pinned_totals)
-        return rows + self.records.totals.disk
+        return rows + self.records.totals.disk + self.workflows.usages.total.disk
 
     @property
     def history_bytes(self) -> int:
@@ -371,7 +404,9 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         indexes += self._pinned_indexes()
         blocks = (block for index in indexes for block in index.blocks if block.first <= spilled)
         records = task_snapshots.live_payloads(self.records)
-        return snapshots.LiveBlocks(spilled, (block.pack() for block in blocks), records)
+        entries = workflow_snapshots.live_payloads(self.workflows)
+        packed = (block.pack() for block in blocks)
+        return snapshots.LiveBlocks(spilled, packed, [*records, *entries])
 
     # --- backups and checks ---
 
@@ -409,15 +444,19 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
                 queue.tasks.count_memory()
                 self._schedule_refill(queue.name)
         self.records.refuses_results = False
+        self._finish_workflow_edits()
         self.records.close_pages(self._close_page)
 
     def check_invariants(self) -> None:
+        self._check_schedules()
         queues, totals = self._queues.values(), self._totals
         buffered = sum(check_queue(queue, self._sequence, self.payloads) for queue in queues)
         context = f"partition {self.partition} at sequence {self._sequence}: {totals}"
         pinned = self._pinned_indexes()
         spilled = self.payloads.spilled
         rowless = sequences_after(spilled, pinned) | check_records(self.records, self.payloads)
+        rowless |= self.workflows.sequences_after(spilled)
+        check_workflows(self.workflows, self._queues, self.marks.keys())
         if rowless:
             rowless -= sequences_after(spilled, (one for queue in queues for one in queue.indexes))
         assert None not in self.payloads.get(list(rowless)), context
@@ -483,12 +522,15 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
 
     @property
     def is_empty(self) -> bool:
-        """True if no queue has a message, a dead letter, a history, a dedup id or a record."""
+        """True if no queue has a message, a dead letter, a history, a dedup id, a record or a
+        schedule.
+        """
         return not (self._index_memory or self.records.queues)
 
     @property
     def _index_memory(self) -> int:
-        return self._totals.memory + self.history_totals.memory + self.pinned_totals.memory
+        rows = self._totals.memory + self.history_totals.memory + self.pinned_totals.memory
+        return rows + self.schedules.memory + self.workflows.memory
 
     @property
     def bytes_held(self) -> int:
@@ -522,24 +564,28 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     def memory_of(self, queue: str) -> int:
         """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
         found = self._queues.get(queue)
-        return found.memory if found else 0
+        if found is None:
+            return 0
+        runs = self.workflows.usages.of(queue).memory
+        return found.memory + self.schedules.memory_of(queue) + runs
 
     def disk_of(self, queue: str) -> int:
         """Return the part of `payload_bytes` that belongs to `queue`."""
         found = self._queues.get(queue)
-        return found.size + found.held * ROW_OVERHEAD_BYTES if found else 0
+        return self.size(queue) + found.held * ROW_OVERHEAD_BYTES if found else 0
 
     def queues_in_use(self) -> list[str]:
-        """Return the names of the queues that hold any message, dead letter or dedup id."""
-        return [queue.name for queue in self._in_use.values() if not queue.is_empty]
+        """Return the names of the queues that hold any message, dedup id or schedule."""
+        names = [queue.name for queue in self._in_use.values() if not queue.is_empty]
+        return list(dict.fromkeys([*names, *self.schedules.tables]))
 
     def size(self, queue: str) -> int:
         """Return the bytes of bodies, keys and headers that `queue` stores in this partition.
 
-        This is the size that the queue's `max_bytes` setting limits.
+        The queue's `max_bytes` setting limits this size, which includes the journals of runs.
         """
         found = self._queues.get(queue)
-        return found.size if found else 0
+        return found.size + self.workflows.usages.of(queue).disk if found else 0
 
     def mean_size(self, queue: str) -> int:
         """Return the mean bytes per message of `queue` in this partition, dead letters included.
@@ -562,6 +608,8 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
     def shrink(self) -> None:
         """Free memory that is not needed at the moment. Replicated state is unchanged."""
         self.payloads.shrink()
+        self.workflows.runs.shrink()
+        self.workflows.links.shrink()
         if self.records.kept:
             spilled, kept = self.payloads.spilled, self.records.kept.items()
             self.records.kept = {sequence: count for sequence, count in kept if sequence > spilled}
@@ -769,7 +817,10 @@ class QueueMachine(Restores, Receives, Settlements, Cancellations, Retention, Co
         for mark in self.marks.values():
             mark.pin_queue(queue)
         self._drop_unpinned(list(sequences_after(self.payloads.spilled, queue.indexes)))
+        if self.workflows.work is not None and queue.is_allocated:
+            self.workflows.work.needs_scan = True
         queue.clear()
+        self.schedules.remove_queue(queue.name)
         self._totals.overhead -= queue.overhead
         del self._queues[queue.name]
         self._schedule_refill(queue.name)

@@ -49,6 +49,10 @@ from dss.server.services.queues.replicas.placement import Placement
 from dss.server.services.queues.replicas.reconcile import Reconciler
 from dss.server.services.queues.restructure import Restructuring
 from dss.server.services.queues.scheduler import Scheduler
+from dss.server.services.queues.schedules.management import ScheduleManagement
+from dss.server.services.queues.schedules.reads import ScheduleReader
+from dss.server.services.queues.schedules.run_times import RunTimes
+from dss.server.services.queues.schedules.runner import ScheduleRunner
 from dss.server.services.queues.send.admission import Admission
 from dss.server.services.queues.send.queue_limits import QueueLimits
 from dss.server.services.queues.send.request_limits import limit_requests
@@ -72,6 +76,9 @@ from dss.server.services.queues.types import (
     SentRange,
     count_succeeded,
 )
+from dss.server.services.queues.workflows.courier import Couriers, Means
+from dss.server.services.queues.workflows.journals import Journals
+from dss.server.services.queues.workflows.timelines import Timelines
 from dss.server.transport.ports import Transport
 
 
@@ -113,12 +120,14 @@ class QueueService:
         self._scheduler = Scheduler(partitions, self.polls)
         self._letters = Letters(transport, partitions)
         fences = SendFences()
+        schedule_reader = ScheduleReader(transport, partitions)
         self._restructuring = Restructuring(
             transport,
             partitions,
             fences,
             lambda: view.queue_nodes,
             lambda queue: queue in self._sender.in_progress.values(),
+            schedule_reader.has_any,
         )
         self._registry = Registry(
             transport,
@@ -179,6 +188,12 @@ class QueueService:
             self._limits,
             UniqueTasks(partitions, self.payloads),
         )
+        run_times = RunTimes()
+        self.schedules = ScheduleManagement(
+            partitions, schedule_reader, run_times, self._maintenance.before_send,
+            self._sender.in_progress,
+        )  # fmt: skip
+        self._schedule_runner = ScheduleRunner(partitions, self._limits, run_times, self.known)
         self._peeker = Peeker(transport, self.partitions, self.payloads)
         self.waiters = Waiters(request_budget(resources.memory_limit) // 2)
         self.result_reads = ResultReads(partitions, self.waiters)
@@ -193,6 +208,17 @@ class QueueService:
             partitions, situations, self.attempts, self.management, notifier, self.send
         )
         self._upkeep = Upkeep(partitions, view, self.capacity, self.workers, situations, notifier)
+        self.timelines = Timelines(transport, partitions, self.payloads)
+        self.journals = Journals(
+            transport, partitions, self._registry, self.payloads, self._limits, situations,
+            self.timelines,
+        )  # fmt: skip
+        means = Means(
+            partitions, self._registry, self.payloads, self._limits, self.workers, self.timelines,
+            self._maintenance.before_send, fences={},
+        )  # fmt: skip
+        self._couriers = Couriers(means)
+        partitions.on_workflows = self._couriers.applied
         partitions.on_ended = self._tasks_ended
         partitions.on_step_down = self._stepped_down
         self.shared_reasons: dict[str, tuple[float, Any]] = {}
@@ -211,6 +237,8 @@ class QueueService:
         self._receiver.start()
         self._peeker.start()
         self._lookups.start()
+        self.timelines.start()
+        self.journals.start()
         self._cancelled_tasks.start()
         self.attempts.start()
         self.record_budget.start()
@@ -220,6 +248,8 @@ class QueueService:
         self.keys.start()
         self.placement.start()
         self._limits.start()
+        self.schedules.reader.start()
+        self._schedule_runner.start()
         self._maintenance.start()
         self._statistics.start()
         self.consumers.start()
@@ -237,7 +267,9 @@ class QueueService:
         """Stop the background tasks, and end all long polls."""
         self.capacity.stop()
         self._maintenance.stop()
+        self._schedule_runner.stop()
         self._upkeep.stop()
+        self._couriers.stop()
         self.record_budget.stop()
         self.waiters.stop()
         self.result_reads.stop()
@@ -485,6 +517,7 @@ class QueueService:
         self.waiters.wake_ended(machine)
 
     def _stepped_down(self, partition: int) -> None:
+        self._couriers.stepped_down(partition)
         self.waiters.wake_where(lambda waiter: waiter.machine.partition == partition)
 
     # --- dead letters -------------------------------------------------------------------
