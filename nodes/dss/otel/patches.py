@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from opentelemetry.trace import TracerProvider
 
-from dss.otel import cache, consumers, locks, queues, spans, tasks
+from dss.otel import cache, consumers, locks, queues, spans, tasks, workflows
 
 _originals: Final[list[tuple[Any, str, Any]]] = []
 """The (class or module, attribute name, original value) of each installed wrapper."""
@@ -39,7 +39,7 @@ def remove() -> None:
 
 
 def _patches() -> Iterator[spans.Patch]:
-    for module in (locks, cache, queues, consumers, tasks):
+    for module in (locks, cache, queues, consumers, tasks, workflows):
         yield from module.patches()
     try:
         from dss.otel import actors

@@ -19,7 +19,7 @@ from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.runner import QueueRunner
 from dss.client.worker.settler import Settler
 from dss.client.worker.shared_leases import LeaseKeeper
-from dss.client.worker.verdicts import Failed, Requeued, Retried, Snoozed, Verdict
+from dss.client.worker.verdicts import Deferred, Failed, Requeued, Retried, Snoozed, Suspended, Verdict
 from dss.client_common.thread_contexts import uninherited
 from dss.otel import spans
 from dss.otel.messaging import (
@@ -43,6 +43,8 @@ _OUTCOMES: Final[dict[type, str]] = {
     Failed: "dead_letter",
     Requeued: "requeued",
     Snoozed: "requeued",
+    Deferred: "requeued",
+    Suspended: "suspended",
 }
 """The outcome of each verdict that does not complete its message."""
 

@@ -22,6 +22,7 @@ from dss.testing.delays import DelaySkipper, Skip, count_chosen_delays
 from dss.testing.failures import caused_by, failures_of_children, reported_error, take_failures
 from dss.testing.isolation import check_isolated
 from dss.testing.outboxes import OutboxMonitor
+from dss.testing.runs import RunMonitor
 from dss.testing.schedules import send_runs
 
 _POLL_S: Final = 0.01
@@ -104,6 +105,8 @@ def run_until_empty(
             which adds those that your code has chosen, with `delay`, `at`, `Retry` or `Snooze`.
         schedules: the names of schedules to send once, now. With True, the worker's own run
             by the clock, as stored ones always do.
+        timers: the names of the workflows' sleeps to end, and of their waits for a signal to time
+            out, as soon as nothing else can run. With True, all of them, in the order of time.
 
     Example:
         worker = Worker(client)
@@ -121,7 +124,7 @@ def run_until_empty(
     if current_attempt.get() is not None and worker._is_running:
         raise Invalid("a task cannot wait until its own queue is empty: call this in the test")
     timeout_s = check_seconds("timeout", timeout) / 1_000
-    monitor = _Monitor(worker, timeout_s, delayed, check, skip, schedules)
+    monitor = _Monitor(worker, timeout_s, delayed, check, skip, schedules, timers)
     if isinstance(worker, Worker):
         return _run_on_client_loop(worker, monitor)
     _run_blocking(worker, monitor)
@@ -139,6 +142,7 @@ class _Monitor:
         check: bool,
         skip: Skip,
         schedules: bool | Sequence[str],
+        timers: bool | Sequence[str],
     ) -> None:
         self.worker_ended = Event()
         self.runs_schedules = schedules is True
@@ -151,6 +155,7 @@ class _Monitor:
         self._skipper = DelaySkipper(skip, timeout_s, only_backoffs=not delayed)
         self._schedules = schedules
         self._outboxes = OutboxMonitor(worker)
+        self.runs = RunMonitor(worker, timers)
         self._dead_before: dict[str, int] = {}
         self._timeout_text: str | None = None
         """Why the run has timed out, if it has."""
@@ -173,7 +178,9 @@ class _Monitor:
         end_s, sent_when_empty = clock_s() + self._timeout_s, None
         while not self.worker_ended.is_set():
             stats = await self._stats(client)
-            left = [
+            left = await self.runs.discount(client, stats, has_delays=self._waits_for_delays)
+            self._skipper.ignored = self.runs.suspended
+            left += [
                 f"{each[state]} {state} in {name!r}"
                 for name, each in stats.items()
                 for state in ("ready", "leased", "behind", "delayed")
@@ -182,7 +189,9 @@ class _Monitor:
             left = left or await self._outboxes.drain(client)
             sent = sum(each["sent"] for each in stats.values())
             if not left and sent == sent_when_empty:
-                return
+                if (timer := await self.runs.skip_next_timer(client)) is None:
+                    return
+                left = [timer]
             if left and (why := await self._skip_or_give_up(client, stats, end_s)):
                 self._timeout_text = f"tasks are left {why}: {', '.join(left)}"
                 self._ended_s = clock_s()
@@ -371,11 +380,12 @@ def _loop_of(worker: Worker) -> asyncio.AbstractEventLoop:
 async def _run(worker: Worker, monitor: _Monitor) -> None:
     client = worker.connected()
     await monitor.begin(client)
-    if worker._is_running:
-        await monitor.until_empty(client)
-    else:
-        with _configured(worker, monitor):
-            await _start_and_stop(worker, monitor)
+    with monitor.runs.skipping_timers():
+        if worker._is_running:
+            await monitor.until_empty(client)
+        else:
+            with _configured(worker, monitor):
+                await _start_and_stop(worker, monitor)
     await monitor.check_failures(client)
 
 
@@ -396,11 +406,12 @@ def _run_blocking(worker: sync.Worker, monitor: _Monitor) -> None:
     if forks:  # The earlier failures in a running worker's children would go unnoticed.
         worker._check_idle()
     client.run(monitor.begin)
-    if worker._is_running:
-        client.run(monitor.until_empty)
-    else:
-        with _configured(worker, monitor), failures_of_children() if forks else nullcontext():
-            _start_and_stop_blocking(worker, monitor)
+    with monitor.runs.skipping_timers():
+        if worker._is_running:
+            client.run(monitor.until_empty)
+        else:
+            with _configured(worker, monitor), failures_of_children() if forks else nullcontext():
+                _start_and_stop_blocking(worker, monitor)
     client.run(monitor.check_failures)
 
 

@@ -83,7 +83,7 @@ class StepStatus:
 class TaskStatus:
     """The state of a task. A field is None if it does not apply, or is not known.
 
-    A bearer token needs `queue.peek` for the task's name, arguments, key, progress, steps and error.
+    A bearer token needs `queue.peek` for the name, arguments, key, progress, steps and error.
 
     Example:
         def summary(status: TaskStatus) -> str:
