@@ -200,6 +200,9 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "task.history": Operation(
         "GET", _QUEUE + "/tasks/history", idempotent=True, codec=http_codecs.QUERY
     ),
+    "run.read": Operation("POST", _QUEUE + "/runs/read", idempotent=True),
+    "run.record": Operation("POST", _QUEUE + "/runs/record", idempotent=True),
+    "run.signal": Operation("POST", _QUEUE + "/runs/signal"),
     "schedule.set": Operation("PUT", _QUEUE + "/schedule", idempotent=True),
     "schedule.get": Operation(
         "GET", _QUEUE + "/schedule", idempotent=True, codec=http_codecs.QUERY
