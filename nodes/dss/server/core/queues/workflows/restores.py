@@ -11,7 +11,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from dss.base.errors import Invalid
 from dss.base.limits import RUN_BYTES_MAX
+from dss.server.core.machine import DECODE_ERRORS
 from dss.server.core.queues.commands import Fragment
 from dss.server.core.queues.partition import Partition
 from dss.server.core.queues.queue import Queue
@@ -44,6 +46,19 @@ def fragments_of(run: Run, read: Callable[[int], bytes]) -> Iterator[Fragment]:
     for entry in run.entries_from():
         if entry.type != runs.PART:
             yield Fragment(entry.type, read(entry.sequence))
+
+
+def check_fragment(fragment: Fragment) -> None:
+    """Raise Invalid for a fragment that would fail in the state machine."""
+    try:
+        if fragment.type == HEAD:
+            run = _decode_run(fragment.data)
+            if run.entries or run.size or run.gathers:
+                raise msgspec.ValidationError("its head has entries")
+        elif fragment.type == GATHER:
+            _decode_gather(fragment.data)
+    except DECODE_ERRORS as error:
+        raise Invalid(f"a run's journal is not from `dss queue restore`: {error}") from None
 
 
 class RunRestores(Partition):

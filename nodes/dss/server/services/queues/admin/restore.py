@@ -29,6 +29,7 @@ from dss.server.core.queues.flow import limited_target
 from dss.server.core.queues.records import DEAD_QUEUE
 from dss.server.core.queues.schedule_commands import Schedule
 from dss.server.core.queues.task_rows import task_of
+from dss.server.core.queues.workflows.restores import check_fragment
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.admin.cancelled_tasks import CancelledTasks, Subject
 from dss.server.services.queues.admin.maintenance import Maintenance
@@ -127,8 +128,10 @@ class Restorer:
         """Store a batch. After an error, the client must retry it before sending the next one."""
         entry = await self._entry(queue, request)
         self._maintenance.before_send(entry)
-        if any(saved.item.fragment for saved in request.messages):
-            self._partitions.require_task_records()
+        for saved in (*request.messages, *request.history):
+            if saved.item.fragment is not None:
+                self._partitions.require_task_records()
+                check_fragment(saved.item.fragment)
         if request.messages and self._partitions.has_task_records:
             request = replace(request, messages=await self._mark_cancelled(entry, request.messages))
         commands = self._record_commands(entry, request) or self._message_commands(entry, request)

@@ -119,6 +119,8 @@ class Jobs[Key]:
             failures = self._failures[key] = self._failures.get(key, 0) + 1
             self.add_later(key, BACKOFF.delay_s(failures - 1))
             is_expected = isinstance(error, DssError)
+            if isinstance(error, DssError) and error.code == "backup_running":
+                return  # A long backup is no problem.
             is_due = self._loop.time() >= self._warned_s + WARN_EVERY_S
             if is_due and (failures >= WARN_AFTER or not is_expected):
                 self._warned_s = self._loop.time()

@@ -175,7 +175,7 @@ class Timelines:
                 await asyncio.sleep(0)
             sequences = [entry.sequence for entry in some]
             payloads = await read_entries(self._payloads, machine, sequences)
-            for item in decoded(some, payloads, views.signal_count):
+            for item in decoded(some, payloads, len(views.signals)):
                 assert isinstance(item, Step | Signal)
                 views.add(item)
         steps = list(views.items.values())[-STEPS_SHOWN_MAX:]
@@ -203,17 +203,21 @@ class _Views:
 
     def __init__(self) -> None:
         self.items: dict[str | int, StepView] = {}
-        self.signal_count = 0
+        self.signals: list[StepView] = []
+        self._consumed: dict[str, int] = {}
 
     def add(self, item: Step | Signal) -> None:
         if isinstance(item, Signal):
-            self.items[item.number] = StepView(item.name, "signal", "received", item.at_ms)
-            self.signal_count += 1
+            self.signals.append(StepView(item.name, "signal", "received", item.at_ms))
+            self.items[item.number] = self.signals[-1]
             return
         if item.type == "note":
             return
-        if item.signal is not None:
-            self.items.pop(item.signal, None)
+        # A wait that has lost a race is recorded again, and leaves its signal to another one.
+        if (number := self._consumed.pop(item.name, None)) is not None:
+            self.items[number] = self.signals[number]
+        if item.signal is not None and self.items.pop(item.signal, None):
+            self._consumed[item.name] = item.signal
         view = StepView(item.name, item.type, item.state, item.at_ms - item.duration_ms)
         earlier = self.items.get(item.name)
         if earlier is not None and earlier.state == "waiting":
