@@ -91,8 +91,11 @@ def with_lab(monkeypatch):
     return with_lab
 
 
-def test_schedule__is_created_changed_paused_resumed_and_deleted(with_lab):
+@pytest.mark.parametrize("over_http", [False, True])
+def test_schedule__is_created_changed_paused_resumed_and_deleted(with_lab, over_http):
     async def scenario(lab):
+        if over_http:
+            lab.client._queues._http_until_s = float("inf")
         call = lab.report.with_options(key="acme").prepare("acme", pages=2)
         zone = ZoneInfo("Europe/Berlin")
         created = await lab.schedules.set("a", call, "0 * * * *", timezone=zone, catch_up=90)
@@ -102,6 +105,7 @@ def test_schedule__is_created_changed_paused_resumed_and_deleted(with_lab):
         await lab.wait(HOUR_S)
         [message] = await lab.queue.receive(10, wait=None)
         found = await lab.schedules.get("a")
+        assert [one async for one in lab.schedules.list()] == [found]
         assert (found.last_run_at, found.next_run_at) == (due, due + timedelta(hours=1))
         assert (message.key, message.headers[ID_HEADER]) == ("acme", found.last_task_id)
         assert is_own_id(found.last_task_id)
