@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from dss.base.task_ids import TaskKind
 from dss.server.core.queues import sizes, task_rows
 from dss.server.core.queues.blocks import (
     CODES,
@@ -451,6 +452,15 @@ class MessageIndex:
         """Set a value of a row that `update` does not store."""
         span = self.row(sequence)
         span.block.set(column, span.start, value)
+
+    def set_kind(self, sequence: int, kind: TaskKind) -> None:
+        """Replace the kind of a row that has a task id."""
+        span = self.row(sequence)
+        previous, number = span.values(KIND), self.tasks.number_of(kind)
+        self.tasks.count_rows((number,), 1)
+        self.tasks.count_rows(previous, -1)
+        span.block.set(KIND, span.start, number)
+        self._count(0, 0, 0)
 
     def set_failure(self, sequence: int, failure: Failure) -> None:
         """Replace the failure of a row."""

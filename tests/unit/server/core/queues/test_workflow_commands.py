@@ -3,7 +3,7 @@
 import pytest
 from machine_bench import spill
 from msgspec.structs import replace
-from task_bench import DAY_MS, TaskBench, task
+from task_bench import CELERY, DAY_MS, TaskBench, task
 
 from dss.base.levels import WORKFLOWS_LEVEL
 from dss.base.limits import MIB
@@ -108,6 +108,19 @@ def test_failed_run__keeps_its_journal_and_new_signals_for_the_redrive(moves):
     bench.do(c.Redrive("letters" if moves else "jobs"))
     _, state = record(bench, bench.lease()[0], 1)
     assert (state.writes, state.events, state.redrives) == (2, 1, 1)
+
+
+def test_task_of_a_worker__becomes_a_run_with_its_first_write__but_no_other_task_does():
+    bench = TaskBench()
+    bench.put("by name")
+    bench.put("celery", kind=CELERY)
+    own, other = bench.lease(2)
+    assert code_of(signal(bench, own[0])) == "not_a_run"
+    assert code_of(record(bench, other, 0, STEP)) == "not_a_run"
+    record(bench, own, 0, STEP)
+    assert signal(bench, own[0])[0] == 200
+    bench.ack((own,))
+    assert bench.find("by name").is_run
 
 
 def test_limits__refuse_the_whole_write(monkeypatch):

@@ -81,7 +81,9 @@ class Parents(Settlements):
         if record is None or record.state != LEASED or record.receipt_number != delivery[1]:
             return STALE_RECEIPT
         # A consumer of a dead-letter queue may lack the rights to the run's own queue.
-        return (holder, record) if is_run(record) and not record.failure.moved else NOT_A_RUN
+        if record.failure.moved or record.kind is None:
+            return NOT_A_RUN
+        return (holder, record) if record.kind.framework in ("worker", WORKFLOW) else NOT_A_RUN
 
     def run_of(self, queue: Queue, record: Record) -> Run:
         """Return a run for reading only. It has no stored state until its first write or signal."""
@@ -232,6 +234,9 @@ class Parents(Settlements):
             # The lease was cancelled before the run had a journal. Now the run must clean up.
             queue.messages.set_column(record.sequence, OUTCOME, 0)
             self._cancel_run(record)
+        if record.kind is not None and not is_run(record):
+            # Its sender knew only the task's name, or had the code from before it was a workflow.
+            queue.messages.set_kind(record.sequence, record.kind._replace(framework=WORKFLOW))
         if record.expires_ms:
             queue.messages.set_column(record.sequence, EXPIRES, 0)
         if is_progress and (record.tries > 1 or record.interruptions):
