@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Set
 from itertools import pairwise, product
 
+from dss.base.task_ids import WORKFLOW
 from dss.server.core.payloads import PayloadBuffer
 from dss.server.core.queues.blocks import CODES, DUE, SEQUENCE, VISIBLE_AT, state_code
 from dss.server.core.queues.commands import decode_payload
@@ -160,7 +161,11 @@ def _check_payload(record: Record, payloads: PayloadBuffer, context: str) -> Non
     message = with_dead_headers(decode_payload(payload), record.failure.headers)
     found = (len(message.body), metadata_size(message), key_hash(message.key))
     assert found == (record.size, record.metadata_size, record.key), (context, record)
-    assert record.kind is None or task_of(message) == (record.task_key, record.kind), context
+    if record.kind is not None:
+        kinds = [record.kind]
+        if record.kind.framework == WORKFLOW:  # It may have been sent as a task.
+            kinds.append(record.kind._replace(framework="worker"))
+        assert task_of(message) in [(record.task_key, kind) for kind in kinds], context
 
 
 def _check_fairness(index: MessageIndex, context: str) -> None:

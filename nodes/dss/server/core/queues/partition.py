@@ -13,6 +13,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dss.base.levels import BASE_LEVEL, TASK_RECORDS_LEVEL
+from dss.base.task_ids import WORKFLOW
 from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.payloads import PayloadBuffer
@@ -593,6 +594,11 @@ class Partition:
     def _finish_workflow_edits(self) -> None:
         self._store_outcomes()
         self.workflows.flush()
+
+    def _mark_as_run(self, index: MessageIndex, record: Record) -> None:
+        """Correct the kind of a run whose sender did not know that the task is a workflow."""
+        if record.kind is not None and record.kind.framework == "worker":
+            index.set_kind(record.sequence, record.kind._replace(framework=WORKFLOW))
 
     def _resume_run(self, sequence: int, run: Run) -> None:
         """End the delay of a run that is being edited, if it has one."""

@@ -88,7 +88,7 @@ class Restores(Sends, RunRestores):
             for key in () if isinstance(item, RestoredEntry) else item.aliases:
                 self._tasks_of(queue).add_alias(key, sequence)
         for offset, journal in journals.items():
-            self.workflows.add_run(first + offset, journal)
+            self._add_journal(queue, first + offset, journal)
         _set_position(queue, command.id, position)
         self.effort += ROW_EFFORT * (len(command.messages) + len(history))
         ended = sum(isinstance(item, RestoredEntry) for item in new)

@@ -234,9 +234,7 @@ class Parents(Settlements):
             # The lease was cancelled before the run had a journal. Now the run must clean up.
             queue.messages.set_column(record.sequence, OUTCOME, 0)
             self._cancel_run(record)
-        if record.kind is not None and not is_run(record):
-            # Its sender knew only the task's name, or had the code from before it was a workflow.
-            queue.messages.set_kind(record.sequence, record.kind._replace(framework=WORKFLOW))
+        self._mark_as_run(queue.messages, record)
         if record.expires_ms:
             queue.messages.set_column(record.sequence, EXPIRES, 0)
         if is_progress and (record.tries > 1 or record.interruptions):

@@ -85,6 +85,12 @@ class RunRestores(Partition):
         slot = _slot(queue, restore_id)
         return self.workflows.runs.pop(slot) if slot in self.workflows.runs.items else None
 
+    def _add_journal(self, queue: Queue, sequence: int, run: Run) -> None:
+        self.workflows.add_run(sequence, run)
+        for index in (queue.messages, queue.dead):
+            if (record := index.get(sequence)) is not None:
+                self._mark_as_run(index, record)
+
     def _discard_journal(self, run: Run | None) -> None:
         if run is not None:
             self._drop_entries(run)

@@ -3,6 +3,7 @@
 import asyncio
 import heapq
 import logging
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from itertools import count
@@ -42,6 +43,8 @@ class Jobs[Key]:
         """A heap. An item is void if it differs from `_due_s`."""
         self._serial = count()
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_s = math.inf
+        """When the timer fires. uvloop's handle for a very short delay does not know that."""
         self._failures: dict[Key, int] = {}
         self._warned_s = -WARN_EVERY_S
         self._workers = 0
@@ -73,7 +76,7 @@ class Jobs[Key]:
             return
         self._due_s[key] = due_s
         heapq.heappush(self._delayed, (due_s, next(self._serial), key))
-        if self._timer is None or due_s < self._timer.when():
+        if due_s < self._timer_s:
             self._set_timer()
 
     def note_progress(self, key: Key) -> None:
@@ -83,13 +86,11 @@ class Jobs[Key]:
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = None
-        if self._delayed:
-            self._timer = self._loop.call_at(self._delayed[0][0], self._add_due)
+        self._timer_s = self._delayed[0][0] if self._delayed else math.inf
+        self._timer = self._loop.call_at(self._timer_s, self._add_due) if self._delayed else None
 
     def _add_due(self) -> None:
-        assert self._timer is not None
-        now_s = max(self._loop.time(), self._timer.when())
+        now_s = max(self._loop.time(), self._timer_s)
         while self._delayed and self._delayed[0][0] <= now_s:
             due_s, _, key = heapq.heappop(self._delayed)
             if self._due_s.get(key) == due_s:
