@@ -41,6 +41,7 @@ CLIENT_SECTIONS: Final = {
         "report_progress", "Retry", "Snooze", "Reject",
         "TaskFailed", "TaskGone", "PreparedCall",
     ),
+    "Workflows": ("Workflow", "Run", "RunCancelled", "StepStatus", "Children", "RelatedTask"),
     "Stored schedules": ("Schedules", "StoredSchedule"),
     "Caching": ("Cache", "Entry", "cached"),
 }  # fmt: skip

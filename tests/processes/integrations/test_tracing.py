@@ -580,3 +580,42 @@ def test_outbox__continues_the_senders_trace_and_its_relay_has_no_spans(
     assert traces.child_names(request) == [f"send {name}"]
     assert traces.child_names(traces.one(f"send {name}")) == [f"process {name} ship"]
     assert "dss/outbox/" not in traces.text()
+
+
+# --- workflows ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_workflow__has_one_trace_with_its_steps_and_children(cluster, name, traces, is_async):
+    def work():
+        with traces.span("query"):
+            return 1
+
+    async def work_async():
+        return work()
+
+    async def scenario(client):
+        worker = Worker(client, queue=name)
+        child = worker.task("child")(lambda: None)
+
+        def blocking(run):
+            run.step("work", work)
+            run.child("one", child.prepare())
+
+        async def awaiting(run):
+            await run.step("work", work_async)
+            await run.child("one", child.prepare())
+
+        await worker.workflow("flow")(awaiting if is_async else blocking).send()
+        await run_until_empty(worker)
+        await client.queue(name).delete()
+
+    run_with_client(cluster, scenario)
+    first, last = traces.named(f"process {name} flow")
+    assert (first.attributes[OUTCOME], last.attributes[OUTCOME]) == ("suspended", "completed")
+    assert first.status.status_code is not StatusCode.ERROR
+    assert first.context.trace_id == last.context.trace_id
+    assert (traces.child_names(first), traces.child_names(last)) == (["step", "gather"], [])
+    assert traces.one("step").attributes["dss.step.name"] == "work"
+    assert traces.child_names(traces.one("step")) == ["query"]
+    assert traces.child_names(traces.one("gather")) == [f"process {name} child"]

@@ -9,7 +9,7 @@ import atexit
 import math
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import CancelledError, Executor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
@@ -53,8 +53,8 @@ class Attempt:
 
     any_was_cut_off: ClassVar[bool] = False
     """True once a shutdown has cut off an attempt in this process."""
-    is_run = False
-    """True for a workflow, which a cancellation only interrupts, so that it can clean up."""
+    keep_run: Callable[[], Awaitable[None]] | None = None
+    """For a workflow, ensures that a release does not end its cancelled run without a cleanup."""
     is_cleanup = False
     """True if the workflow's run was cancelled before this attempt, which thus goes on."""
     is_unfinished = False

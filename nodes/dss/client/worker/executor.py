@@ -145,7 +145,10 @@ class Executor:
                 heartbeats = self._subscription.heartbeats
                 heartbeats.finish(attempt.name, attempt.task_id, attempt.began_s, "cancelled")
                 await heartbeats.end()
-                await self._leases.await_kill(message, attempt.name, is_run=attempt.is_run)
+                if attempt.keep_run is not None:
+                    await attempt.keep_run()
+                is_run = attempt.keep_run is not None
+                await self._leases.await_kill(message, attempt.name, is_run=is_run)
             await attempt.stop_threads()
         await attempt.stop_subprocesses()  # Its threads may have started further ones.
         return Cancelled()

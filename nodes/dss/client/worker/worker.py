@@ -254,7 +254,7 @@ class Workflow[**P, R](WorkflowBase[P, R], ConvertingTask[P, R]):
 
         Raises:
             NotFound: this workflow has no such run.
-            Conflict: the run has ended, or is a dead letter.
+            Conflict: the run has ended. A dead letter keeps the signal for its redrive.
         """
         signal = await run_user_code(signal_arguments, name, value, dedup_id)
         await self._lookup(run_id, self._worker.connected()).signal(signal)

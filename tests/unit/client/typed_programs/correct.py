@@ -15,7 +15,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session
 
-from dss.client import Client, Entry, Task, Worker, sync
+from dss.client import Client, Entry, Run, Task, TaskFailed, Worker, sync
 from dss.guards import SqlGuard
 
 
@@ -139,6 +139,48 @@ async def asyncio_worker(worker: Worker) -> None:
     tasks: list[Task[..., Any]] = [converted, plain]
     await asyncio.create_task(tasks[0].send(1))
     worker.main(name="worker", near_cache="64MiB")
+
+
+async def workflows(worker: Worker) -> None:
+    @worker.task("fetch")
+    async def fetch(price: int) -> Item:
+        return Item(price)
+
+    @worker.task("plain", convert=False)
+    def plain() -> Item:
+        return Item(1)
+
+    @worker.workflow("flow", result_ttl=60)
+    async def flow(run: Run, price: int) -> Item:
+        assert_type(await run.step("async", fetch, price), Item)
+        assert_type(await run.step("def", Item, price=price), Item)
+        assert_type(await run.gather("all", [fetch.prepare(1)]), list[Item])
+        outcomes = await run.gather("each", [fetch.prepare(1)], return_exceptions=True)
+        assert_type(outcomes, list[Item | TaskFailed])
+        assert_type(await run.child("plain", plain.prepare()), Any)
+        assert_type(await run.signal("json"), Any)
+        await run.sleep("nap", timedelta(hours=1))
+        return await run.signal("item", type=Item, timeout=60)
+
+    @worker.workflow("outer")
+    def outer(run: sync.Run) -> None:
+        assert_type(run.child("flow", flow.with_options(key="a").prepare(1)), Item)
+
+    await flow.signal(await flow.send(1), "item", Item(1))
+    assert_type(await flow.result(await flow.send(price=1)), Item)
+
+
+def blocking_workflows(worker: sync.Worker) -> None:
+    @worker.workflow("flow", result_ttl=60)
+    def flow(run: sync.Run, price: int) -> Item:
+        assert_type(run.signal("item", type=Item), Item)
+        return run.step("make", Item, price)
+
+    @worker.workflow("outer")
+    def outer(run: sync.Run) -> None:
+        assert_type(run.gather("flows", [flow.prepare(1)]), list[Item])
+
+    assert_type(flow.result(flow.send(1)), Item)
 
 
 async def web_application(worker: Worker, task: Task[[int], None]) -> None:

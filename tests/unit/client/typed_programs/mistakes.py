@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from dss.client import Client, Worker, sync
+from dss.client import Client, Run, Worker, sync
 from dss.guards import SqlGuard
 
 
@@ -68,5 +68,15 @@ async def with_asyncio(client: Client, worker: Worker) -> None:
     task.send_blocking("1")  # wrong
     print((await task.result("id")).prise)  # wrong
     task.prepare("1")  # wrong
+
+    @worker.workflow("flow")
+    async def flow(run: Run, price: int) -> None:
+        await run.step("a", task, "1")  # wrong
+        print((await run.step("b", task, 1)).prise)  # wrong
+        print((await run.child("c", task.prepare(1))).prise)  # wrong
+        print((await run.signal("d", type=Item)).prise)  # wrong
+        run.sleep("e", 1)  # wrong: without await, nothing waits
+
+    await flow.send("1")  # wrong
     worker.lifespan(tokn="x")  # wrong
     SqlGuard().check(AsyncSession(), "a", 1)  # wrong: without await, nothing is checked

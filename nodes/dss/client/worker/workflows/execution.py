@@ -312,6 +312,12 @@ class Execution:
             self.scheduler.keep_busy(thread)  # type: ignore[arg-type]
             raise
 
+    async def keep_run(self) -> None:
+        """Make a write, because the partition gives no cleanup to a run without one."""
+        if self.client.is_loaded:
+            self.client.record([])
+            await self.flush()
+
     async def flush(self) -> None:
         """Wait for the pending writes, unless the worker's grace period is over."""
         shutdown = self.environment.shutdown

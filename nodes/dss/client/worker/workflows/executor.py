@@ -52,8 +52,8 @@ class RunExecutor:
 
     async def run(self, task: TaskBase[..., Any], call: TaskCall, attempt: Attempt) -> Verdict:
         """Call a workflow's function as `Executor.run` does, and record how it has ended."""
-        attempt.is_run = True
         execution = Execution(self._environment, attempt, task.retry_policy)
+        attempt.keep_run = execution.keep_run
         token = current_execution.set(execution)
         try:
             verdict = await self._environment.executor.run(task, call, attempt)

@@ -20,8 +20,10 @@ from dss.client.queues.task_logs import label_of, log_task
 from dss.client.worker.workflows.errors import LeaseLost
 from dss.client.worker.workflows.journal import Journal
 
-BATCH_BYTES: Final = BODY_BYTES_MAX // 2
-"""The size of the values or children in one request. A larger one gets a request of its own."""
+BATCH_BYTES: Final = BODY_BYTES_MAX // 3
+"""The size of the values or children in one request, which HTTP escapes again. A larger one gets a
+request of its own.
+"""
 _ENTRY_BYTES: Final = 128
 """An upper bound for the framing of an entry."""
 

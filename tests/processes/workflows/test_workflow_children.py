@@ -1,0 +1,350 @@
+"""Gathers: results, failures, redrives, nesting, limits, cancellation, and the run's status."""
+
+import asyncio
+import subprocess
+import time
+
+import pytest
+from workflow_lab import HOUR, QUEUE
+
+from dss.client import Invalid, RunCancelled, TaskFailed, report_progress
+from dss.client.worker.workflows import gathers
+
+all_workers = pytest.mark.parametrize("lab", ["asyncio", "blocking", "processes"], indirect=True)
+
+
+def test_nested_workflows__finish_with_one_slot(lab):
+    lab.deploy(concurrency=1)
+
+    @lab.workflow
+    async def tree(run, depth: int) -> int:
+        calls = [tree.prepare(depth - 1) for _ in range(2 if depth else 0)]
+        return 1 + sum(await run.gather("children", calls))
+
+    run_id = tree.send(3)
+    lab.drain()
+    assert tree.result(run_id) == 15
+
+
+def test_fan_out__sends_each_child_once__and_replays_once(lab):
+    sent = []
+
+    @lab.task(queue="squares")
+    def square(number: int) -> int:
+        sent.append(number)
+        return number * number
+
+    @lab.workflow
+    async def flow(run) -> int:
+        lab.note("execution")
+        squares = await run.gather("squares", map(square.prepare, range(2_100)))
+        assert squares == [number * number for number in range(2_100)]
+        return len(squares)
+
+    run_id = flow.send()
+    lab.drain(timeout=120)
+    assert (flow.result(run_id), sorted(sent)) == (2_100, list(range(2_100)))
+    assert len(lab.log) <= 2
+
+
+def test_first_failure__cancels_the_others__and_a_redrive_sends_only_those(lab):
+    @lab.task
+    def work(number: int) -> int:
+        lab.note(f"work {number}")
+        if number == 1 and "fixed" not in lab.log:
+            raise ValueError("bad page")
+        return number
+
+    @lab.workflow
+    async def flow(run) -> list[int]:
+        delays = [0, 60, HOUR]
+        calls = [work.with_options(delay=delays[n]).prepare(n) for n in range(3)]
+        try:
+            return await run.gather("work", calls)
+        except TaskFailed as failure:
+            lab.note(f"{failure.step}: {failure.error}")
+            raise
+
+    run_id = flow.send()
+    lab.drain(check=False, skip="all")
+    with pytest.raises(TaskFailed, match=r"child 1, task 'work'.*ValueError: bad page"):
+        flow.result(run_id)
+    assert lab.log == ["work 0", "work 1", "work: ValueError: bad page"]
+    lab.note("fixed")
+    lab.queue.redrive(flow.status(run_id).id)
+    lab.drain(skip="all")
+    assert (flow.result(run_id), sorted(lab.log[4:])) == ([0, 1, 2], ["work 1", "work 2"])
+
+
+def test_return_exceptions__collects_every_outcome(lab):
+    @lab.task
+    def invert(number: int) -> float:
+        return 1 / number
+
+    @lab.workflow
+    async def flow(run):
+        calls = [invert.prepare(0), invert.prepare(2), invert.with_options(queue="far").prepare(1)]
+        failed, result, purged = await run.gather("all", calls, return_exceptions=True)
+        return [failed.error_type, result, "purged" in str(purged)]
+
+    def purge():
+        far = lab.client.queue("far")
+        far.create()
+        run_id = flow.send()
+        lab.await_suspension(run_id)
+        while not far.purge():
+            time.sleep(0.01)
+        assert flow.result(run_id) == ["ZeroDivisionError", 0.5, True]
+
+    lab.while_running(purge)
+
+
+def test_child__that_a_consumer_acks_without_a_result__is_not_taken_for_none(lab):
+    foreign = lab.worker.task("foreign")(lambda: None).with_options(queue="foreign")
+
+    @lab.workflow
+    async def flow(run):
+        return await run.child("foreign", foreign.prepare())
+
+    def consume():
+        queue = lab.client.queue("foreign")
+        queue.create()
+        run_id = flow.send()
+        queue.ack(*queue.receive(1, wait=30))
+        with pytest.raises(TaskFailed, match="no result"):
+            flow.result(run_id)
+
+    lab.while_running(consume)
+
+
+def test_children__inherit_the_key__and_pass_no_parent_on(lab):
+    worker = lab.worker
+
+    @lab.task(result_ttl=HOUR)
+    def key_of() -> str | None:
+        return worker.message.key
+
+    @lab.task
+    def forward() -> str:
+        return key_of.with_options(headers=worker.message.headers).send()
+
+    @lab.workflow
+    async def flow(run):
+        calls = [key_of.prepare(), key_of.with_options(key="own").prepare(), forward.prepare()]
+        return await run.gather("keys", calls)
+
+    run_id = flow.with_options(key="tenant").send()
+    lab.drain()
+    inherited, own, forwarded = flow.result(run_id)
+    assert (inherited, own, key_of.status(forwarded).parent) == ("tenant", "own", None)
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"dedup_id": "a"}, "has a dedup_id or a unique_id"),
+        ({"unique_id": "a"}, "has a dedup_id or a unique_id"),
+        ({"key": "tenant"}, "the nodes have refused"),
+        ({"count": 4}, "more than 3 children"),
+    ],
+)
+def test_impossible_child__makes_a_dead_letter_at_once(lab, options, problem, monkeypatch):
+    monkeypatch.setattr(gathers, "GATHER_CHILDREN_MAX", 3)
+    lab.queue.create(ordered=True)
+    options = dict(options)
+    count = options.pop("count", 1)
+
+    @lab.task
+    def child(): ...
+
+    @lab.workflow
+    async def flow(run):
+        lab.note("execution")
+        await run.gather("children", [child.with_options(**options).prepare()] * count)
+
+    flow.with_options(key="tenant").send()
+    with pytest.raises(Invalid, match=problem):
+        lab.drain()
+    assert lab.log == ["execution"]
+
+
+def test_gather__with_another_number_of_calls__is_refused(lab):
+    lab.deploy(unknown_retries=0)
+
+    @lab.task
+    def child():
+        lab.note("child")
+
+    @lab.workflow
+    async def flow(run):
+        await run.gather("children", [child.prepare()] * (1 + len(lab.log)))
+
+    flow.send()
+    with pytest.raises(AssertionError, match="recorded with 1 children, and the code now has 2"):
+        lab.drain()
+
+
+def test_status__has_the_steps_the_children_and_the_parent(lab):
+    @lab.workflow(name="inner")
+    async def inner(run):
+        await run.signal("go", timeout=HOUR)
+
+    @lab.workflow
+    async def flow(run):
+        await run.child("inner", inner.prepare())
+        await run.sleep("nap", 0.5)
+        await run.signal("end")
+
+    run_id = flow.send()
+    lab.drain()
+    (gather,) = flow.status(run_id).steps
+    assert (gather.type, gather.children.total, gather.children.unfinished) == ("gather", 1, 1)
+    child = inner.status(gather.children.sample[0].id)
+    assert (child.parent.queue, child.parent.id) == (QUEUE, run_id)
+    assert (child.steps[0].due_at - child.steps[0].started_at).total_seconds() == HOUR
+
+    def watch():
+        changes = lab.queue.watch(run_id)
+        next(changes)
+        inner.signal(child.task_id, "go")
+        next(status for status in changes if status.steps[-1].name == "end")
+        lab.worker.signal(run_id, "end")
+        assert list(changes)[-1].state == "succeeded"
+
+    lab.while_running(watch)
+
+
+@all_workers
+def test_cancellation__reaches_the_descendants__and_each_run_cleans_up(lab):
+    @lab.task
+    def release():
+        lab.note("released")
+
+    @lab.workflow(name="inner")
+    async def inner(run):
+        try:
+            await run.sleep("rest", HOUR)
+        finally:
+            await run.step("clean up", lab.note, "inner")
+
+    @lab.workflow
+    async def flow(run):
+        await run.step("before", lab.note, "before")
+        try:
+            await run.child("inner", inner.prepare())
+            await run.step("after", lab.note, "after")
+        except RunCancelled:
+            await run.step("clean up", lab.note, "outer")
+            await run.child("release", release.prepare())
+            await run.sleep("grace", HOUR)
+        return "ignored"
+
+    run_id = flow.send()
+    lab.drain()
+    flow.cancel(run_id, wait=0)
+    lab.drain()
+    assert flow.status(run_id).cancelling
+    lab.drain(timers=["grace"])
+    assert flow.status(run_id).state == "cancelled"
+    assert lab.log == ["before", "inner", "outer", "released"]
+    assert lab.steps(run_id)["inner"] == "cancelled"
+
+
+@all_workers
+def test_cancellation__stops_the_running_step__and_a_second_one_spares_the_cleanup(lab):
+    def work():
+        lab.note("work")
+        while True:
+            time.sleep(60 if lab.kind == "processes" else 0.01)
+            report_progress(1)
+
+    def clean_up():
+        lab.note("cleaning")
+        lab.await_note("cancelled again")
+        report_progress(1)
+        lab.note("cleaned")
+
+    @lab.workflow(retries=0)
+    async def flow(run):
+        try:
+            await run.step("work", work)
+        finally:
+            await run.step("clean up", clean_up)
+
+    def cancel():
+        run_id = flow.send()
+        lab.await_note("work")
+        flow.cancel(run_id, wait=0)
+        lab.await_note("cleaning")
+        assert flow.cancel(run_id, wait=1.5).cancelling
+        lab.note("cancelled again")
+        lab.await_state(run_id, "cancelled")
+        assert lab.steps(run_id) == {"work": "cancelled", "clean up": "succeeded"}
+
+    lab.while_running(cancel)
+    assert lab.log == ["work", "cleaning", "cancelled again", "cleaned"]
+
+
+@pytest.mark.parametrize("lab", ["asyncio"], indirect=True)
+def test_cancellation__stops_the_subprocess_of_a_step(lab):
+    started = []
+
+    async def convert():
+        started.append(subprocess.Popen(["sleep", "600"]))  # noqa: ASYNC220
+        lab.note("started")
+        await asyncio.sleep(600)
+
+    @lab.workflow
+    async def flow(run):
+        await run.step("convert", convert)
+
+    def cancel():
+        run_id = flow.send()
+        lab.await_note("started")
+        assert flow.cancel(run_id, wait=30).state == "cancelled"
+
+    try:
+        lab.while_running(cancel)
+        assert started[0].poll() is not None
+    finally:
+        started[0].kill()
+        started[0].wait()
+
+
+def test_cleanup_step__that_fails_for_good__makes_a_dead_letter(lab):
+    def clean_up():
+        lab.note("attempt")
+        raise ConnectionError
+
+    @lab.workflow(retries=1)
+    async def flow(run):
+        try:
+            await run.signal("go")
+        finally:
+            await run.step("clean up", clean_up)
+
+    run_id = flow.send()
+    lab.drain()
+    flow.cancel(run_id, wait=0)
+    lab.drain(check=False)
+    assert (flow.status(run_id).state, lab.log) == ("failed", ["attempt", "attempt"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lab", ["asyncio"], indirect=True)
+def test_largest_gather__keeps_a_short_lease(lab):
+    lab.deploy(lease=3, concurrency=500)
+
+    @lab.task
+    async def same(number: int) -> int:
+        return number
+
+    @lab.workflow(retries=0)
+    async def flow(run) -> bool:
+        lab.note("execution")
+        numbers = range(gathers.GATHER_CHILDREN_MAX)
+        return await run.gather("all", map(same.prepare, numbers)) == list(numbers)
+
+    run_id = flow.send()
+    lab.while_running(lambda: lab.note(str(flow.result(run_id, wait=400))))
+    assert lab.log == ["execution", "execution", "True"]
