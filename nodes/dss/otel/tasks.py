@@ -19,7 +19,15 @@ from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.runner import QueueRunner
 from dss.client.worker.settler import Settler
 from dss.client.worker.shared_leases import LeaseKeeper
-from dss.client.worker.verdicts import Deferred, Failed, Requeued, Retried, Snoozed, Suspended, Verdict
+from dss.client.worker.verdicts import (
+    Deferred,
+    Failed,
+    Requeued,
+    Retried,
+    Snoozed,
+    Suspended,
+    Verdict,
+)
 from dss.client_common.thread_contexts import uninherited
 from dss.otel import spans
 from dss.otel.messaging import (

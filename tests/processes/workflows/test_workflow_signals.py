@@ -1,13 +1,17 @@
 """Signals and timers: their order, deadlines and types, and the timers that a test skips."""
 
+import asyncio
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
+from typing import Any
 
 import pytest
 import sqlalchemy as sa
 from workflow_lab import HOUR
 
 from dss.client import Conflict, Invalid, NotFound
+from dss.client.queues.requests import QueueRequests
+from dss.client.worker.workflows import scheduler
 from dss.sqlalchemy import Outbox, outbox_table
 from helpers.waiting import wait_until
 
@@ -36,9 +40,9 @@ def test_early_signals__are_consumed_in_order__and_a_duplicate_counts_once(lab):
 
 def test_log__decides_between_a_signal_and_its_deadline(lab):
     @lab.workflow
-    async def flow(run, timeout: float):
+    async def flow(run, seconds: float):
         try:
-            return await run.signal("go", timeout=timeout)
+            return await run.signal("go", timeout=seconds)
         except TimeoutError:
             return ["late", await run.signal("go", step="again")]
 
@@ -143,3 +147,24 @@ def test_run_until_empty__skips_the_chosen_timers_in_the_order_of_time(lab):
     assert {flow.status(run_id).state for run_id in ids} == {"waiting"}
     lab.drain(timers=True)
     assert {flow.status(run_id).state for run_id in ids} == {"succeeded"}
+
+
+def test_early_signal__is_consumed_although_each_read_outlasts_a_poll(lab, monkeypatch):
+    call = QueueRequests.call
+
+    async def slow(self, op, *args):
+        await asyncio.sleep(0.05 * (op == "run.read"))
+        return await call(self, op, *args)
+
+    monkeypatch.setattr(QueueRequests, "call", slow)
+    monkeypatch.setattr(scheduler, "POLL_S", 0.01)
+    monkeypatch.setattr(scheduler, "PROBE_S", 0.01)
+
+    @lab.workflow
+    async def flow(run):
+        return await run.signal("go", type=dict[str, Any])
+
+    run_id = flow.send()
+    flow.signal(run_id, "go", Approval("ann"))
+    lab.drain(timeout=10)
+    assert flow.result(run_id) == {"by": "ann", "on": "0001-01-01"}

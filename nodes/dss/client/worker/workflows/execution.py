@@ -5,6 +5,7 @@ function with `Suspended`. The verdict follows from the fields here, not from ho
 """
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
@@ -13,8 +14,10 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from dss.base.errors import Conflict, DssError, Forbidden, Invalid, TooLarge
 from dss.base.journals import RunState, Step
+from dss.base.limits import RUN_STEPS_MAX
 from dss.client.queues.requests import QueueRequests
 from dss.client.queues.subscription import Subscription
+from dss.client.queues.task_logs import label_of, log_task
 from dss.client.user_code import run_on_loop, run_user_code
 from dss.client.worker.attempts import Attempt
 from dss.client.worker.executor import Executor
@@ -29,6 +32,10 @@ from dss.client.worker.workflows.thread_branches import ThreadBranches
 from dss.client_common.thread_contexts import uninherited
 
 AT_ONCE: Final = Suspension(until_ms=0)
+HALTS_MAX: Final = 2 * RUN_STEPS_MAX
+"""More calls than this in a stopped execution show that the workflow's code is in a busy loop."""
+
+_log = logging.getLogger("dss.worker")
 
 current_execution: Final[ContextVar[Execution | None]] = uninherited(
     ContextVar("dss-execution", default=None)
@@ -104,6 +111,7 @@ class Execution:
         """How the function has ended, unless the execution has stopped before."""
         self.is_aborted = False
         """True if the running steps are being cancelled."""
+        self._halts = 0
 
     # --- calling the function -----------------------------------------------------------------
 
@@ -114,7 +122,7 @@ class Execution:
             self._on_end(await Ended.of_async(function))
 
         branches = TaskBranches(self.scheduler.notify, self.branch_errors.append)
-        self.scheduler.branches = branches
+        self.scheduler.start(branches)
         if await self._load():
             first = branches.start(main())
             try:
@@ -151,6 +159,7 @@ class Execution:
         """Run a `def` workflow in this thread, and wait for the steps of its other threads."""
 
         async def load() -> bool:
+            self.scheduler.start(self._threads)
             self.scheduler.idle.add_done_callback(lambda _: self.scheduler.unwind())
             return await self._load()
 
@@ -159,7 +168,7 @@ class Execution:
             await self.scheduler.idle
 
         self.is_blocking = True
-        self.scheduler.branches = self._threads = ThreadBranches()
+        self._threads = ThreadBranches()
         if run_on_loop(load(), self.attempt.loop):
             ended = Ended.of(function)
             run_on_loop(finish(ended), self.attempt.loop)
@@ -240,6 +249,16 @@ class Execution:
     async def halt(self, call: Call) -> NoReturn:
         """Park a call of a stopping execution until the running steps have finished."""
         await self.scheduler.park(call)
+        self._halts += 1
+        if self._halts == HALTS_MAX:
+            label = label_of(self.attempt.queue, self.attempt.message)
+            text = (
+                "%s cannot be suspended, because a loop in it swallows the exception that stops "
+                "it: catch Exception, not BaseException or CancelledError"
+            )
+            log_task(_log, logging.ERROR, label, text)
+        if self._halts >= HALTS_MAX:
+            await asyncio.sleep(1)
         raise Suspended
 
     def _on_progress(self) -> None:

@@ -122,8 +122,11 @@ class Gather(Operation):
                 "merge it into a task of another run. Remove that option: a child is sent once"
             )
 
+    def _recorded_plan(self) -> _Plan:
+        return msgspec.json.decode(self._journal.plans[self.name], type=_Plan)
+
     def _check_plan(self, *, must_upload: bool = False) -> None:
-        recorded = msgspec.json.decode(self._journal.plans[self.name], type=_Plan)
+        recorded = self._recorded_plan()
         if recorded.total != self._plan.total:
             counts = f"{recorded.total:,} children, and the code now has {self._plan.total:,}"
             raise self._unreadable(f"it was recorded with {counts}")
@@ -227,13 +230,13 @@ class Gather(Operation):
         if entry is None:
             super()._abandon(entry)
         elif entry.state == "waiting":
-            cancelled = self._entry("cancelled", error=ABANDONED)
+            cancelled = self._entry("cancelled", value=entry.value, error=ABANDONED)
             self._execution.client.record([cancelled], self._request("cancel", []))
 
     async def _await_stop(self) -> None:
         if self._state is None:
             return
-        self._check_plan()
+        self._plan = self._recorded_plan()  # Changed calls must not prevent a cancellation.
         if not self._state.is_done:  # The gather may be newer than the run's cancellation.
             await self._write([], self._request("cancel", []))
         await self._wait(self)

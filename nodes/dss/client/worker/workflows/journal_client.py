@@ -59,6 +59,7 @@ class JournalClient:
         """False until the recorded steps are known. A first delivery has none."""
         self.is_stale = False
         """True if the partition has an event that `journal` lacks."""
+        self.is_reading = False
         self.events = 0
         """How many events `journal` has."""
         self.requests: Request | None = None
@@ -96,14 +97,20 @@ class JournalClient:
         return self.requests
 
     async def _make_requests(self) -> None:
+        batch: list[_Write] = []
         try:
             while self._pending or self._must_read:
                 if self._pending:
-                    await self._write(self._next_batch())
+                    batch = self._next_batch()
+                    await self._write(batch)
                 # Alternating keeps a stream of writes from starving a read.
                 if self._must_read:
                     self._must_read = False
                     await self._read()
+        except asyncio.CancelledError:  # The worker has stopped, and no thread may keep waiting.
+            _respond([*batch, *self._pending], LeaseLost())
+            self._pending.clear()
+            raise
         finally:
             self.requests = None
             self._on_change(None)
@@ -134,9 +141,7 @@ class JournalClient:
             self._on_written(response)
             if any(step.type != "note" for step in steps):
                 self._on_progress()
-        for write in batch:
-            if not write.response.done():
-                write.response.set_result(response)
+        _respond(batch, response)
 
     def _on_written(self, state: RunState) -> None:
         journal = self.journal
@@ -151,7 +156,7 @@ class JournalClient:
 
     async def _read(self) -> None:
         journal = self.journal
-        self.is_stale = True
+        self.is_stale = self.is_reading = True
         try:
             while True:
                 body = await self._call("run.read", {"after": self._cursor})
@@ -162,6 +167,8 @@ class JournalClient:
         except Exception as error:
             self._on_change(error)
             return
+        finally:
+            self.is_reading = False
         if not self.is_loaded:
             self._writes = page.writes
         self.is_loaded = True
@@ -203,6 +210,12 @@ class JournalClient:
                 break
             await asyncio.sleep(OUTAGE_S)
         raise LeaseLost
+
+
+def _respond(batch: list[_Write], response: RunState | Exception) -> None:
+    for write in batch:
+        if not write.response.done():
+            write.response.set_result(response)
 
 
 def _size_of(write: _Write) -> int:

@@ -131,9 +131,14 @@ class Scheduler:
         self._released: Call | None = None
         """The call that keeps others from being released, until it ends or parks again."""
         self._quiet_iterations = 0
-        self._is_advancing = False
+        self._is_advancing = True  # until `start`
         self._changed_s = self._polled_s = clock_s()
         self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, branches: Branches) -> None:
+        self.branches = branches
+        self._is_advancing = False
+        self.notify()
 
     # --- calls ------------------------------------------------------------------------------
 
@@ -271,7 +276,9 @@ class Scheduler:
     def _poll(self, delay_s: float) -> None:
         """Let the parked calls notice their events while the run stays awake."""
         client = self._client
-        if client.is_stale or clock_s() >= self._polled_s + POLL_S:
+        is_due = client.is_stale or clock_s() >= self._polled_s + POLL_S
+        # A read that followed another at once would keep the journal stale for ever.
+        if is_due and not client.is_reading:
             self._polled_s = clock_s()
             client.refresh()
         self._timer = self._loop.call_later(delay_s, self._on_timer, context=self._context)

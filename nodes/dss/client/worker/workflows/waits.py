@@ -14,7 +14,8 @@ from dss.base.journals import Signal, Step
 from dss.client.checks import Duration, check_seconds
 from dss.client.queues.task_logs import label_of, log_task
 from dss.client.typed_values import codec
-from dss.client.typed_values.conversion import check_type
+from dss.client.typed_values.conversion import check_type, is_plain_type
+from dss.client.typed_values.reflection import declared_by
 from dss.client.worker.workflows.errors import InvalidStep, SignalTimeout, Unreadable
 from dss.client.worker.workflows.execution import Execution
 from dss.client.worker.workflows.operations import Operation, check_name
@@ -175,7 +176,8 @@ class SignalWait(_Wait):
 
 def _decode(signal: Signal, kind: Any) -> Any:
     if kind is not Any:
-        return codec.decode(signal.value.encode(), signal.hints, kind)
+        wants_json = declared_by(kind).has_any and is_plain_type(kind)
+        return codec.decode(signal.value.encode(), None if wants_json else signal.hints, kind)
     try:
         return msgspec.json.decode(signal.value)
     except msgspec.MsgspecError as error:
