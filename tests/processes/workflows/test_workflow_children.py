@@ -8,6 +8,7 @@ import pytest
 from workflow_lab import HOUR, QUEUE
 
 from dss.client import Invalid, RunCancelled, TaskFailed, report_progress
+from dss.client.queues.requests import QueueRequests
 from dss.client.worker.workflows import gathers
 
 all_workers = pytest.mark.parametrize("lab", ["asyncio", "blocking", "processes"], indirect=True)
@@ -348,3 +349,35 @@ def test_largest_gather__keeps_a_short_lease(lab):
     run_id = flow.send()
     lab.while_running(lambda: lab.note(str(flow.result(run_id, wait=400))))
     assert lab.log == ["execution", "execution", "True"]
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_interrupted_upload__continues__unless_the_calls_have_changed(lab, is_changed, monkeypatch):
+    monkeypatch.setattr(gathers, "BATCH_ITEMS_MAX", 2)
+    lab.deploy(unknown_retries=0)
+    call, uploads = QueueRequests.call, []
+
+    async def interrupted(self, op, args, *more):
+        if "gather" in args:
+            uploads.append([child["index"] for child in args["gather"]["children"]])
+            if len(uploads) == 2:
+                await self.release(args["receipt"])
+        return await call(self, op, args, *more)
+
+    monkeypatch.setattr(QueueRequests, "call", interrupted)
+
+    @lab.task
+    def same(number: int) -> int:
+        return number
+
+    @lab.workflow
+    async def flow(run):
+        start = 10 if is_changed and uploads else 0
+        return await run.gather("all", map(same.prepare, range(start, start + 5)))
+
+    run_id = flow.send()
+    lab.drain(check=False)
+    if is_changed:
+        assert "the calls have changed" in flow.status(run_id).error
+    else:
+        assert (flow.result(run_id), uploads) == ([0, 1, 2, 3, 4], [[0, 1], [2, 3], [2, 3], [4]])

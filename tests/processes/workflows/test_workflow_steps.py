@@ -452,3 +452,13 @@ def test_killed_last_attempt__is_retried_if_it_has_recorded_a_step(lab):
     flow.send()
     lab.drain()
     assert lab.log == ["first", "first", "hang", "hang"]
+
+
+def test_schedule__starts_a_run(lab):
+    @lab.workflow
+    async def flow(run, name: str):
+        await run.step("note", lab.note, name)
+
+    lab.worker.schedule(flow, "0 0 29 2 *", args=["nightly"])
+    lab.drain(schedules=["flow"])
+    assert lab.log == ["nightly"]
