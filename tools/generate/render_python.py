@@ -21,7 +21,7 @@ INTERNAL: Final = {
     "MirroredSessions": {"delete", "get", "set"},
     "Session": {"do", "end", "follow", "hurry", "lose", "skip", "slots"},
     "StaleToken": {"body"},
-    "Task": {"arguments", "body", "check", "finish"},
+    "Task": {"arguments", "body", "check", "finish", "is_workflow"},
     "Worker": {"add"},
 }
 """The members, by class, that the reference omits: they have no leading underscore, but are only
@@ -140,7 +140,7 @@ def _members(kind: Any) -> dict[str, Any]:
     """Return the public members of a class, including inherited ones, in source order."""
     if kind.name in _SUBCLASSED:
         return {}
-    bases = [] if kind.name in _LIKE_MESSAGE else kind.mro()[::-1]
+    bases = [] if kind.name in (*_LIKE_MESSAGE, "Workflow") else kind.mro()[::-1]
     found = {name: each for base in [*bases, kind] for name, each in base.members.items()}
     hidden = INTERNAL.get(kind.name, ())
     return {name: each for name, each in found.items() if name[0] != "_" and name not in hidden}

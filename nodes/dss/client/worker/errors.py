@@ -72,7 +72,8 @@ def retry_delay_s(error: BaseException, backoff_s: float) -> float:
 class TaskFailed(Exception):
     """`Task.result` raises this if the task has failed or was cancelled. The text has the reason.
 
-    In a workflow, a step that has failed for good raises it, and so does a failed child.
+    In a workflow, a step that has failed for good raises it, and so does a failed child. `step` is
+    then the step's name, `error` the type and text of the exception, and `task_id` the child's id.
 
     Example:
         async def total_or_none(task: Task, message_id: str) -> int | None:
