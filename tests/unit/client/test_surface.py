@@ -25,6 +25,7 @@ SHOWN_BY_DSS_ERROR = {kind.__name__ for kind in DssError.__subclasses__()} - {"C
 ASYNC_ONLY = {
     "Client": {"aclose"},  # sync: close
     "Task": {"send_blocking"},  # sync: send
+    "Workflow": {"send_blocking"},
     "Held": {
         "became",
         "give_back",

@@ -17,11 +17,16 @@ TRACED_ELSEWHERE = {
     "Election.resign": "Acquisitions._release",
     "LockHandle.acquire": "Acquisitions.acquire",
     "LockHandle.release": "Acquisitions._release",
+    "Run.child": "Gather._upload",
+    "Run.gather": "Gather._upload",
+    "Run.step": "call_async",
     "Session.end": "SessionPool.end_session",
     "Task.result": "Lookup.result",
     "Task.send": "send_task",
     "Worker.run": "QueueRunner._process_message",
     "Worker.send_many": "send_batch",
+    "Workflow.result": "Lookup.result",
+    "Workflow.send": "send_task",
 }
 """The public calls whose spans come from another wrapper."""
 WITHOUT_SPAN = {
@@ -36,6 +41,11 @@ WITHOUT_SPAN = {
     "Worker.status",
     "Worker.watch",
     "Worker.cancel",
+    "Worker.signal",
+    *(f"Workflow.{name}" for name in ("finish", "status", "watch", "cancel", "cancel_all")),
+    "Workflow.signal",
+    "Run.signal",
+    "Run.sleep",
 }
 
 
