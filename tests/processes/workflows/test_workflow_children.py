@@ -9,7 +9,7 @@ from workflow_lab import HOUR, QUEUE
 
 from dss.client import Invalid, RunCancelled, TaskFailed, report_progress
 from dss.client.queues.requests import QueueRequests
-from dss.client.worker.workflows import gathers
+from dss.client.worker.workflows import gathers, scheduler
 
 all_workers = pytest.mark.parametrize("lab", ["asyncio", "blocking", "processes"], indirect=True)
 
@@ -46,6 +46,32 @@ def test_fan_out__sends_each_child_once__and_replays_once(lab):
     lab.drain(timeout=120)
     assert (flow.result(run_id), sorted(sent)) == (2_100, list(range(2_100)))
     assert len(lab.log) <= 2
+
+
+@pytest.mark.parametrize("wait", ["child", "sleep"])
+def test_loop_of_short_waits__does_not_replay_once_per_wait(lab, monkeypatch, wait):
+    monkeypatch.setattr(scheduler, "REPLAY_ITEM_S", 10.0)
+    monkeypatch.setattr(scheduler, "LINGER_S_MAX", 30.0)
+    lab.deploy(concurrency=2)
+
+    @lab.task
+    def square(number: int) -> int:
+        return number * number
+
+    @lab.workflow
+    async def flow(run) -> None:
+        lab.note("execution")
+        for number in range(5):
+            if wait == "child":
+                assert await run.child(f"child {number}", square.prepare(number)) == number**2
+            else:
+                await run.sleep(f"sleep {number}", 0.01)
+        await run.sleep("long", HOUR)
+
+    run_id = flow.send()
+    lab.drain(delayed=False)
+    assert lab.log == ["execution"]
+    assert flow.status(run_id).steps[-1].name == "long"
 
 
 def test_first_failure__cancels_the_others__and_a_redrive_sends_only_those(lab):

@@ -64,6 +64,7 @@ class Journal:
         self.plans: dict[str, str] = {}
         """The latest value of each gather's entries. A redrive keeps it."""
         self.children: defaultdict[str, Children] = defaultdict(Children)
+        self.outcome_count = 0
         self.skippable_signals: set[int] = set()
         self.deferral: DeferralNote | None = None
         """The note of the deferrals since the run's last progress, if there were any."""
@@ -100,6 +101,7 @@ class Journal:
     def add_outcomes(self, outcomes: Outcomes) -> None:
         children = self.children[outcomes.gather]
         children.last_at_ms = outcomes.at_ms
+        self.outcome_count += len(outcomes.children)
         for child in outcomes.children:
             if child.state == TaskState.SUCCEEDED:
                 children.successes[child.index] = child

@@ -90,6 +90,10 @@ class JournalClient:
         self._must_read = True
         return self._start()
 
+    def advance_time(self) -> None:
+        """Queue an empty write, because the log's time advances only with its entries."""
+        self.record([])
+
     def _start(self) -> Request:
         if self.requests is None:
             # In the caller's context, the task would count as a branch of the workflow.
@@ -141,6 +145,8 @@ class JournalClient:
             self._on_written(response)
             if any(step.type != "note" for step in steps):
                 self._on_progress()
+            elif not steps:
+                self.journal.version += 1  # A deadline may have passed.
         _respond(batch, response)
 
     def _on_written(self, state: RunState) -> None:
@@ -157,9 +163,12 @@ class JournalClient:
     async def _read(self) -> None:
         journal = self.journal
         self.is_stale = self.is_reading = True
+        # Only this worker can change a gather that is done.
+        unfinished = [name for name, gather in journal.gathers.items() if not gather.is_done]
+        names = unfinished if self.is_loaded and len(unfinished) <= BATCH_ITEMS_MAX else None
         try:
             while True:
-                body = await self._call("run.read", {"after": self._cursor})
+                body = await self._call("run.read", {"after": self._cursor, "gathers": names})
                 page = msgspec.convert(body, JournalPage)
                 self._add(page)
                 if not page.has_more:
@@ -175,7 +184,7 @@ class JournalClient:
         self.is_stale = False
         self.events = page.events
         journal.is_cancelled = page.is_cancelled
-        journal.gathers = page.gathers
+        journal.gathers |= page.gathers
         journal.now_ms = page.now_ms
         journal.version += 1
         self._on_change(None)

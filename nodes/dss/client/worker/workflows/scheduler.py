@@ -29,6 +29,11 @@ POLL_S: Final = 0.5
 """How often the journal is read while one branch waits and another one is working."""
 PROBE_S: Final = 0.02
 """How often the branches are probed while one of them runs code outside any step."""
+REPLAY_ITEM_S: Final = 0.000_1
+"""About what each step of the journal adds to a resumption. A child's outcome adds a tenth."""
+LINGER_S_MIN: Final = 0.02
+LINGER_S_MAX: Final = 2.0
+"""A blocked run stays awake for as long as its resumption would take, within these limits."""
 RECHECK_MS: Final = 60_000
 """The longest suspension of a run with a branch that other code than the run's may unblock."""
 
@@ -133,6 +138,8 @@ class Scheduler:
         self._quiet_iterations = 0
         self._is_advancing = True  # until `start`
         self._changed_s = self._polled_s = clock_s()
+        self._blocked_s: float | None = None
+        """Since when no branch has been able to continue."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, branches: Branches) -> None:
@@ -270,6 +277,7 @@ class Scheduler:
         if call.wake is None or call.wake.done():
             return False
         del self._parked[call]
+        self._blocked_s = None
         call.wake.set_result(wake)
         return True
 
@@ -300,8 +308,30 @@ class Scheduler:
             self._resume_abandoned(abandoned)
         elif timed := [call for call in parked if self.branches.timeouts_around(call.branch)]:
             self._release(timed[0], Wake.REFUSED)
-        else:
-            self._suspend([call.condition for call in parked if call.condition], activity)
+        elif not self._linger(conditions := [call.condition for call in parked if call.condition]):
+            self._suspend(conditions, activity)
+
+    def _linger(self, conditions: list[Condition]) -> bool:
+        """Keep a large run awake for a moment. Return False if it must suspend.
+
+        A loop of short waits would otherwise replay ever more steps in each round. This way,
+        neither a replay nor the lingering takes longer than the other.
+        """
+        journal, now_s = self._client.journal, clock_s()
+        items = len(journal.steps) + journal.outcome_count / 10
+        limit_s = min(items * REPLAY_ITEM_S, LINGER_S_MAX)
+        self._blocked_s = self._blocked_s or now_s
+        waited_s = now_s - self._blocked_s
+        if limit_s < LINGER_S_MIN or waited_s >= limit_s:
+            return False
+        until_ms = journal.now_ms + 1_000 * limit_s
+        deadlines_ms = [one.deadline_ms for one in conditions]
+        has_timer = any(at_ms is not None and at_ms < until_ms for at_ms in deadlines_ms)
+        if not has_timer and all(one.deadline_ms and not one.wants_signals for one in conditions):
+            return False  # Only long sleeps are left.
+        poll = self._client.advance_time if has_timer else self._client.refresh
+        self._timer = self._loop.call_later(max(0.001, waited_s / 4), poll, context=self._context)
+        return True
 
     def _resume_abandoned(self, calls: list[Call]) -> None:
         """Deal with the calls that the replay has not cancelled again."""

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from dss.base.errors import Invalid, TooLarge
+from dss.base.errors import Forbidden, Invalid, TooLarge
 from dss.base.journals import (
     PARENT_HEADER,
     Count,
@@ -16,6 +16,7 @@ from dss.base.journals import (
     StepName,
 )
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, HEADERS_MAX
+from dss.base.task_formats import RESULTS_PREFIX
 from dss.base.task_ids import ID_HEADER, KIND_HEADER, RETRY_HEADER, WORKFLOW, parse_kind
 from dss.server.api.common.callers import Caller
 from dss.server.api.common.permissions import Permission, Requirement
@@ -61,6 +62,8 @@ class ReadJournalRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The receipt of the run's message."""
     after: Count = 0
     """The `after` of the previous page, or 0 for the first one."""
+    gathers: Annotated[list[StepName], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = None
+    """The gathers that the last page describes, or null for all."""
 
 
 class NewChild(MessageFields, forbid_unknown_fields=True, kw_only=True):
@@ -134,7 +137,7 @@ class SignalRunRequest(msgspec.Struct, forbid_unknown_fields=True):
 async def _read(
     service: QueueService, queue: str, args: ReadJournalRequest, _: BodyRenderer
 ) -> Result:
-    return 200, await service.journals.read(queue, args.receipt, args.after)
+    return 200, await service.journals.read(queue, args.receipt, args.after, args.gathers)
 
 
 async def _record(
@@ -144,16 +147,27 @@ async def _record(
     if (gather := args.gather) is not None:
         for name in {child.queue for child in gather.children}:
             check_name(name)
-            caller.authorize(_SEND_CHILD, name)
-            # The journal gets the child's result. A consumer of that queue could produce it itself.
-            if not caller.may(QUEUE_RECEIVE, name):
-                caller.authorize(_READ_CHILD, name)
+            _authorize_child(caller, gather.name, name)
         children = [_child_of(service, new, at) for at, new in enumerate(gather.children)]
         parts = await service.journals.parts(queue, children, gather.key)
         change = GatherChange(gather.name, gather.total, gather.fail_fast, gather.action, parts)
     return await service.journals.record(
         queue, args.receipt, args.writes, args.steps, change, args.suspend
     )
+
+
+def _authorize_child(caller: Caller, gather: str, queue: str) -> None:
+    try:
+        caller.authorize(_SEND_CHILD, queue)
+        # The journal gets the child's result. A consumer of that queue could produce it itself.
+        if not caller.may(QUEUE_RECEIVE, queue):
+            caller.authorize(_READ_CHILD, queue)
+    except Forbidden as error:
+        raise Forbidden(
+            f"gather {gather!r} has a child in queue {queue!r}, which needs {QUEUE_SEND}, and for "
+            f"its result {CACHE_READ} on {RESULTS_PREFIX}{queue}/. But {error.message}",
+            **error.extra,
+        ) from None
 
 
 def _child_of(service: QueueService, new: NewChild, position: int) -> Child:

@@ -6,6 +6,7 @@ import uvloop
 
 from dss.base.errors import Unavailable
 from dss.server.services.queues.workflows.jobs import Jobs
+from helpers.instant_timers import instant
 from helpers.waiting import until
 
 
@@ -24,6 +25,7 @@ def test_timers_without_a_delay__all_fire_on_the_loop_of_a_node():
     uvloop.run(main())
 
 
+@instant
 async def test_key__has_one_job_at_a_time__and_another_after_an_addition_or_a_failure():
     events, release = [], asyncio.Event()
 

@@ -54,8 +54,9 @@ class _Read(msgspec.Struct, frozen=True, array_like=True):
     problem: dict[str, Any] = {}
 
 
-READ: Final = Method[tuple[str, int, Delivery, int], _Read | None]("queue.read_journal")
-"""Takes (queue, partition, delivery, cursor). A node that is no leader responds with None."""
+_ReadRequest = tuple[str, int, Delivery, int, list[str] | None]
+READ: Final = Method[_ReadRequest, _Read | None]("queue.read_journal")
+"""Takes the arguments of `_read_as_leader`. A node that is no leader responds with None."""
 
 
 class Journals:
@@ -89,10 +90,12 @@ class Journals:
 
     # --- reading -------------------------------------------------------------------------
 
-    async def read(self, queue: str, receipt: str, after: int) -> JournalPage:
-        """Return the entries from position `after` on, if the receipt is current."""
+    async def read(
+        self, queue: str, receipt: str, after: int, gathers: list[str] | None = None
+    ) -> JournalPage:
+        """Return the entries from position `after` on, and `gathers` or else all of them."""
         partition, delivery = self._delivery_of(receipt)
-        request = queue, partition, delivery, after
+        request = queue, partition, delivery, after, gathers
         read = await read_on_leader(
             self._partitions,
             partition,
@@ -107,7 +110,7 @@ class Journals:
         return read.page
 
     async def _read_as_leader(
-        self, queue: str, partition: int, delivery: Delivery, after: int
+        self, queue: str, partition: int, delivery: Delivery, after: int, gathers: list[str] | None
     ) -> _Read | None:
         partitions = self._partitions
         if partition not in partitions.led or not await partitions.confirm_leadership(partition):
@@ -120,7 +123,8 @@ class Journals:
         run = machine.run_of(holder, record)
         entries, position = _page_of(run, after)
         has_more = position < run.entry_count
-        state = machine.state_of(run, record, [] if has_more else list(run.gathers))
+        names = filter(run.gathers.__contains__, run.gathers if gathers is None else gathers)
+        state = machine.state_of(run, record, [] if has_more else list(names))
         earlier_signals = run.types().count(runs.SIGNAL, 0, after)
         payloads = await read_entries(self._payloads, machine, [one.sequence for one in entries])
         items = list(decoded(entries, payloads, earlier_signals))
