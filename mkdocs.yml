@@ -68,6 +68,7 @@ nav:
       - guides/celery.md
       - guides/dramatiq.md
       - guides/flow-control.md
+      - guides/recipes.md
   - Running a cluster:
       - operations/production.md
       - operations/backing-store.md

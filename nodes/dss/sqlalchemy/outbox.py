@@ -24,6 +24,7 @@ from dss.client.worker.outbox.database import Database, Rows
 from dss.client.worker.outbox.rows import NewRow
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
+from dss.client.worker.workflows.workflow import WorkflowBase
 from dss.sqlalchemy.binds import connection_for
 from dss.sqlalchemy.databases import database_of
 from dss.sqlalchemy.links import note_lender
@@ -131,6 +132,50 @@ class Outbox(OutboxBase):
         """Do as `send` for the results of `Task.prepare`, and return their ids in order."""
         rows = self._rows(calls)
         return self._insert_in(session, rows, lambda: [row.id for row in rows])
+
+    @overload
+    def signal(
+        self,
+        session: Blocking,
+        workflow: WorkflowBase[..., Any],
+        run_id: str,
+        name: str,
+        value: Any = None,
+        *,
+        dedup_id: str | None = None,
+    ) -> str: ...
+
+    @overload
+    def signal(
+        self,
+        session: Asynchronous,
+        workflow: WorkflowBase[..., Any],
+        run_id: str,
+        name: str,
+        value: Any = None,
+        *,
+        dedup_id: str | None = None,
+    ) -> Coroutine[Any, Any, str]: ...
+
+    def signal(
+        self,
+        session: Any,
+        workflow: WorkflowBase[..., Any],
+        run_id: str,
+        name: str,
+        value: Any = None,
+        *,
+        dedup_id: str | None = None,
+    ) -> Any:
+        """Write a `Workflow.signal` in the current transaction, and return the id of its row.
+
+        The run may still be in the outbox. Await the result as for `send`.
+
+        Raises:
+            Invalid: as for `send`. Nothing has been written.
+        """
+        row = self._signal_row(workflow, run_id, name, value, dedup_id)
+        return self._insert_in(session, [row], lambda: row.id)
 
     def _insert_in[T](self, session: Any, rows: list[NewRow], result: Callable[[], T]) -> Any:
         def insert(blocking: Blocking) -> T:

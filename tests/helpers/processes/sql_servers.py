@@ -91,6 +91,26 @@ def postgres_server(**settings: object) -> Iterator[str]:
             yield dsn
 
 
+def stop_postgres(folder: str) -> None:
+    """Shut down the `postgres_server` with this socket folder, and keep its data."""
+    command = [server_program("pg_ctl", "postgresql"), "-D", "data", "-m", "fast", "stop"]
+    user = Path(folder).owner() if os.geteuid() == 0 else None
+    subprocess.run(command, user=user, cwd=folder, stdout=subprocess.DEVNULL, check=True)
+
+
+@contextmanager
+def postgres_starting_up(folder: str) -> Iterator[Callable[[], None]]:
+    """Start a stopped server again. It is "starting up" until the yielded function is called."""
+    ready = Path(folder, "ready")
+    Path(folder, "data/recovery.signal").touch()
+    run = [server_program("postgres", "postgresql"), "-D", "data", "-k", folder]
+    run += ["--listen_addresses=", "--fsync=off", "--hot_standby=off"]
+    run += [f"--restore_command=until [ -e {ready} ]; do sleep 0.05; done; false"]
+    user = Path(folder).owner() if os.geteuid() == 0 else None
+    with _running(run, folder, user, Path(folder, ".s.PGSQL.5432").stat):
+        yield ready.touch
+
+
 @contextmanager
 def pgbouncer(server_folder: str, pool_size: int = 20) -> Iterator[str]:
     """Run PgBouncer in transaction mode before a `postgres_server`, and yield its socket's folder.

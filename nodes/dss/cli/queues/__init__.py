@@ -14,7 +14,8 @@
 `dss task` and `dss worker`:
 
 * `task_commands.py`, `task_history.py`: the commands for one task, and the search of a history.
-* `task_status.py`: reads and formats a task's status.
+* `task_signal.py`: sends a signal to a workflow's run.
+* `task_status.py`, `timelines.py`: read and format a task's status, and a run's steps.
 * `worker.py`: imports a `Worker`, and runs it.
 * `reloader.py`, `source_changes.py`: restart that worker when its code changes.
 * `worker_health.py`: `dss worker-health`, which probes a running worker.

@@ -15,6 +15,7 @@ from dss.cli.common.output import escape_controls
 from dss.cli.common.suggestions import command
 
 RETRY_BACKOFF_S: Final = 0.5
+_LOST_CODES: Final = ("indeterminate", "unreachable")
 
 
 class QueueClient:
@@ -40,6 +41,10 @@ class QueueClient:
             raise
 
 
+def is_transient(error: CliError) -> bool:
+    return error.code in _LOST_CODES or error.exit_code == EXIT_TRY_AGAIN
+
+
 def with_retries[Result](request: Callable[[], Result], deadline_s: float) -> Result:
     """Retry an idempotent request through a failover."""
     has_warned = False
@@ -47,10 +52,10 @@ def with_retries[Result](request: Callable[[], Result], deadline_s: float) -> Re
         try:
             return request()
         except CliError as error:
-            is_lost = error.code in ("indeterminate", "unreachable")
-            if not (is_lost or error.exit_code == EXIT_TRY_AGAIN) or time.monotonic() >= deadline_s:
+            if not is_transient(error) or time.monotonic() >= deadline_s:
                 raise
             if not has_warned:
+                is_lost = error.code in _LOST_CODES
                 cause = "no response from the cluster" if is_lost else error
                 print(escape_controls(f"retrying: {cause}"), file=sys.stderr)
         has_warned = True

@@ -13,7 +13,7 @@ from dss.cli.common.output import Output
 from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient, warn, with_retries
 from dss.cli.queues.peek import search_query
-from dss.cli.queues.task_status import LOOKUP_WAIT_MS, Status, ending, subject, unknown_task
+from dss.cli.queues.task_status import LOOKUP_WAIT_MS, Status, ending, is_run, subject, unknown_task
 
 START_REPORT_S: Final = 2.0
 """How long a worker may need to report that it has started a prefetched task."""
@@ -116,6 +116,11 @@ def _not_cancelled(args: argparse.Namespace, status: Status) -> CliError:
         message = f"{subject(args, status)} is still running, and cannot be interrupted: {reason}"
         return CliError(message, EXIT_FAILED, "uninterruptible")
     follow = command(args, "task", "watch", args.queue, args.id)
+    if is_run(status):
+        message = (
+            f"{subject(args, status)} is cancelled, and still cleans up. To follow it: {follow}"
+        )
+        return CliError(message, EXIT_TRY_AGAIN, "not_ended")
     return CliError(
         f"the worker of {subject(args, status)} has not given it up within {args.wait:g} s, so it "
         f"may still succeed. To see how it ends: {follow}",

@@ -3,6 +3,8 @@
 import argparse
 import math
 import time
+from collections import Counter
+from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
@@ -26,6 +28,7 @@ from dss.cli.queues.task_status import (
     subject,
     unknown_task,
 )
+from dss.cli.queues.timelines import step_summary
 
 WATCH_BACKOFF: Final = Backoff(0.1, 1.0, factor=1.3)
 """The intervals at which `watch` polls for progress. Each change starts them again."""
@@ -52,12 +55,16 @@ def watch(args: argparse.Namespace) -> int:
     deadline_s = time.monotonic() + (math.inf if args.wait is None else args.wait)
     read = partial(read_status, QueueClient(args), args)
     current = read()
-    shown, polls = None, 0
+    shown = Counter[tuple[int, str]]()
+    polls = 0
     while True:
-        if (line := _summary(current)) != shown:
-            shown, polls = line, 0
-            text = escape_controls(f"{time.strftime('%H:%M:%S')}  {line}")
-            print(dumps(current) if args.json else text, flush=True)
+        # Signals can have the same name and time, so the lines are counted.
+        lines = Counter(_watched_lines(current))
+        if changes := [line for _, line in (lines - shown).elements()]:
+            polls = 0
+            texts = [escape_controls(f"{time.strftime('%H:%M:%S')}  {line}") for line in changes]
+            print(dumps(current) if args.json else "\n".join(texts), flush=True)
+        shown = lines
         left_s = deadline_s - time.monotonic()
         if current["state"] not in UNFINISHED or left_s <= 0:
             break
@@ -66,6 +73,13 @@ def watch(args: argparse.Namespace) -> int:
         current = with_retries(read, min(deadline_s, time.monotonic() + OUTAGE_S))
     _require_success(args, current)
     return 0
+
+
+def _watched_lines(found: Status) -> Iterator[tuple[int, str]]:
+    """Yield a line for each step, with the step's start, and then one for the task."""
+    for step in found.get("steps", ()):
+        yield step["started_at_ms"], step_summary(step)
+    yield 0, _summary(found)
 
 
 def _summary(found: Status) -> str:

@@ -14,11 +14,12 @@ if TYPE_CHECKING:
     from dss.cli.common.options import Commands
 
 _COMMANDS: Final = {
-    "status": ("task_commands:status", "show the state of a task",
+    "status": ("task_commands:status", "show the state of a task, and the steps of a run",
                "Exits with 1 if the task is unknown."),
     "watch": ("task_commands:watch", "follow a task's state and progress until it ends",
-              "Each change is one line, also with --json. Exits with 0 only if the task has "
-              "succeeded. Example: `dss task watch shop ID --wait 600`."),
+              "Each change is one line, also that of a run's step. With --json, a line has the "
+              "whole status. Exits with 0 only if the task has succeeded. Example: `dss task watch "
+              "shop ID --wait 600`."),
     "result": ("task_commands:result", "wait for a Worker or Django task, and print its result",
                "The result is printed as JSON. Exits with 75 if the task has not ended within "
                "--wait, and with 1 if it has failed or has no result."),
@@ -27,6 +28,9 @@ _COMMANDS: Final = {
                "not stopped within --wait, and with 1 if the task has ended otherwise or cannot be "
                "interrupted. Examples: `dss task cancel shop ID`, `dss task cancel shop --name "
                "invoice --state waiting`."),
+    "signal": ("task_signal:signal", "send a signal to a run of a workflow",
+               "The run need not be waiting for it yet. Exits with 1 if the run is unknown or has "
+               "ended. Example: `dss task signal shop ID approval '{\"by\": \"finance\"}'`."),
     "history": ("task_history:history", "search the tasks that have ended",
                 "The most recently sent come first. A queue without a history (`dss queue create "
                 "--history`) keeps only its dead letters. Example: `dss task history shop --name "
@@ -43,14 +47,14 @@ _ID_HELP: Final = "the id of the task or of its message"
 
 def add_task(commands: Commands) -> None:
     """Add `dss task` and its subcommands."""
-    group = add_group(commands, "task", "look up, watch, cancel and rerun tasks")
+    group = add_group(commands, "task", "look up, watch, signal, cancel and rerun tasks")
     parsers = {
         name: add_command(group, name, f"dss.cli.queues.{function}", summary, details)
         for name, (function, summary, details) in _COMMANDS.items()
     }
     for name, parser in parsers.items():
         parser.add_argument("queue", metavar="QUEUE", help="queue name")
-        if name != "history":
+        if name not in ("history", "signal"):
             add_task_id(parser, is_optional=name == "cancel")
     parsers["watch"].add_argument(
         "--wait", type=seconds, metavar="SECONDS",
@@ -58,6 +62,7 @@ def add_task(commands: Commands) -> None:
     )  # fmt: skip
     add_wait(parsers["result"], 30.0, "how long to wait for the task's end")
     _add_cancel_arguments(parsers["cancel"])
+    _add_signal_arguments(parsers["signal"])
     _add_history_arguments(parsers["history"])
 
 
@@ -82,6 +87,21 @@ def _add_cancel_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="all unfinished tasks and messages")
     add_cancel_wait(parser)
     add_yes(parser)
+
+
+def _add_signal_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("id", type=_text, metavar="ID", help="the run's task id")
+    parser.add_argument("name", type=_text, metavar="NAME", help="the signal's name")
+    parser.add_argument(
+        "value", nargs="?", default="null", metavar="VALUE",
+        help="JSON, or - to read it from standard input (default: null)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--dedup-id", type=_text, metavar="ID",
+        help="the run ignores further signals with this name and id (default: a random id, so "
+        "that the command's own retries count once)",
+    )  # fmt: skip
+    add_wait(parser, 10.0, "how long to retry while the cluster is unavailable")
 
 
 def _add_history_arguments(parser: argparse.ArgumentParser) -> None:

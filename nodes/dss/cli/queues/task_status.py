@@ -13,6 +13,7 @@ from dss.cli.common.http import CliError, query
 from dss.cli.common.json_bodies import dumps
 from dss.cli.queues.nodes import QueueClient
 from dss.cli.queues.states import state_cell, waiting_reason
+from dss.cli.queues.timelines import timeline_lines
 from dss.cli.queues.times import local_time
 
 LOOKUP_WAIT_MS: Final = TASK_SEARCH_MS + 5_000
@@ -81,8 +82,14 @@ def unknown_task(args: argparse.Namespace) -> CliError:
     return CliError(message, EXIT_FAILED, "unknown_task")
 
 
+def is_run(status: Status) -> bool:
+    return "steps" in status
+
+
 def state_of(status: Status) -> str:
-    cancelling = "being cancelled" if status.get("cancelling") else None
+    cancelling = None
+    if status.get("cancelling"):
+        cancelling = "cancelled, cleaning up" if is_run(status) else "being cancelled"
     return state_cell(status["state"], waiting_reason(status), cancelling)
 
 
@@ -105,12 +112,15 @@ def details(status: Status) -> Iterator[str]:
     """Yield the lines that describe a status in full."""
     task = status.get("task", {})
     uninterruptible = status.get("uninterruptible")
+    framework = "workflow" if is_run(status) else task.get("framework")
+    parent = status.get("parent")
     facts = {
         "state": state_of(status),
         "reason": status.get("waiting", {}).get("detail"),
         "id": id_of(status),
-        "task": f"{task['name']} ({task['framework']})" if task else status.get("name"),
+        "task": f"{task['name']} ({framework})" if task else status.get("name"),
         "message id": message_id_of(status),
+        "parent": parent and f"{parent['queue']} {parent['id']}",
         "args": task.get("args"),
         "kwargs": task.get("kwargs"),
         "key": status.get("key"),
@@ -122,6 +132,12 @@ def details(status: Status) -> Iterator[str]:
         "in queue": status.get("location"),
         "last failure": error_of(status),
     }
+    if waiting_reason(status) == "workflow":
+        del facts["due"]  # A run without a timer has the longest delay. Its steps show the timers.
     yield from (f"{name:<13} {value}" for name, value in facts.items() if value is not None)
     # The indentation keeps a line of the traceback from passing for one of the facts.
     yield from (f"    {line}" for line in status.get("error", {}).get("traceback", "").splitlines())
+    if is_run(status):
+        steps, earlier = status["steps"], status.get("earlier_steps", 0)
+        yield f"{'steps':<13} {len(steps) + earlier:,}"
+        yield from timeline_lines(steps, earlier)

@@ -20,6 +20,7 @@ from dss.client.worker.outbox.rows import NewRow, Row
 from dss.client.worker.outbox.table import ANY_PENDING, ROW_BY_ID
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
+from dss.client.worker.workflows.workflow import WorkflowBase
 
 APP: Final = "dss.django.outbox"
 TABLE: Final = "dss_outbox"
@@ -112,6 +113,26 @@ class Outbox(OutboxBase):
         rows = self._rows(calls)
         self._insert(rows)
         return [row.id for row in rows]
+
+    def signal(
+        self,
+        workflow: WorkflowBase[..., Any],
+        run_id: str,
+        name: str,
+        value: Any = None,
+        *,
+        dedup_id: str | None = None,
+    ) -> str:
+        """Write a `Workflow.signal` in the current transaction, and return the id of its row.
+
+        The run may still be in the outbox.
+
+        Raises:
+            Invalid: as for `send`. Nothing has been written.
+        """
+        row = self._signal_row(workflow, run_id, name, value, dedup_id)
+        self._insert([row])
+        return row.id
 
     def _insert(self, rows: Sequence[NewRow]) -> None:
         database, wrapper = self._database(), connections[self._alias]

@@ -13,6 +13,7 @@ to spare the database.
 
 * `base.py`: what the outboxes of `dss.sqlalchemy` and `dss.django.outbox` share.
 * `rows.py`: a row's id and message, and their validation.
+* `signal_rows.py`: the same for a row that holds a signal for a workflow's run.
 * `table.py`: the statements that read and write the table.
 * `schemas.py`: decides which schema has the table.
 * `notifications.py`: how a sender wakes the relay.
@@ -21,6 +22,7 @@ to spare the database.
 * `session.py`: one session of that connection, and its settings.
 * `reader.py`: chooses the next rows, and parks those whose queue takes no messages.
 * `forwarding.py`: sends the rows of one queue, and classifies the failures.
+* `signal_forwarding.py`: sends the signals of one queue, each after its run.
 * `relay.py`: the election, the polling loop, and the reports of a backlog.
 * `lookups.py`: finds a task by the id of its row.
 """

@@ -13,9 +13,10 @@ from dss.client.worker.outbox.database import Database, Execute, Rows
 from dss.client.worker.outbox.notifications import NotificationLimit
 from dss.client.worker.outbox.rows import SENT, Call, NewRow, Row, new_id, new_row
 from dss.client.worker.outbox.schemas import check_schema, find_schema
+from dss.client.worker.outbox.signal_rows import is_signal, new_signal_row, queue_of
 from dss.client.worker.outbox.table import Table, insertions
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls
-from dss.client.worker.task_owner import TaskOwner
+from dss.client.worker.task_owner import OwnedTask, TaskOwner
 
 KEEP_S: Final = 86_400.0
 KEEP_S_MAX: Final = 3_660 * 86_400
@@ -68,11 +69,7 @@ class OutboxBase:
         rows = []
         for prepared in listed_calls(calls):
             task = prepared.task
-            if task._default is not self._worker:
-                raise Invalid(
-                    f"task {task.name!r} belongs to another worker: create an Outbox for that "
-                    "worker too. Both can use the same table"
-                )
+            self._check_owner(task)
             keep_s = self._keep_s + (task.retry_policy.result_ttl or 0)
             settings = self._worker._options.settings_of(task.queue)
             call = Call(
@@ -80,6 +77,24 @@ class OutboxBase:
             )
             rows.append(new_row(new_id(), call, keep_s))
         return rows
+
+    def _signal_row(
+        self, workflow: Any, run_id: str, name: str, value: Any, dedup_id: str | None
+    ) -> NewRow:
+        if not getattr(workflow, "is_workflow", False):
+            raise Invalid(
+                "an outbox signals a function that @worker.workflow has decorated, followed by "
+                f"the run's id, the signal's name and its value; not {workflow!r:.60}"
+            )
+        self._check_owner(workflow)
+        return new_signal_row(workflow, run_id, name, value, dedup_id, self._keep_s)
+
+    def _check_owner(self, task: OwnedTask) -> None:
+        if task._default is not self._worker:
+            raise Invalid(
+                f"task {task.name!r} belongs to another worker: create an Outbox for that "
+                "worker too. Both can use the same table"
+            )
 
     def _write(self, database: Database, rows: Sequence[NewRow], execute: Execute) -> None:
         """Insert rows in the caller's transaction."""
@@ -115,6 +130,8 @@ class OutboxBase:
         if (row := self._sent_rows.get(row_id)) is not None:
             return row
         row = await self._table_for(client).get(row_id)
+        if row is not None and is_signal(row):  # It has no message, and its id is not its run's.
+            row = row._replace(queue=queue_of(row), message_id=None)
         if row is not None and row.state == SENT:
             self._sent_rows[row_id] = row._replace(message=None)
             if len(self._sent_rows) > SENT_ROWS_MAX:

@@ -23,6 +23,7 @@ from dss.client.queues.settings import create_queue
 from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.transport.retries import retries_full_queue
 from dss.client.worker.outbox.rows import EXPIRED, Row, decode_message, now_ms
+from dss.client.worker.outbox.signal_rows import queue_of, signal_in
 from dss.client.worker.outbox.table import BATCH_ROWS, Table
 from dss.client.worker.task_owner import TaskOwner
 
@@ -54,17 +55,21 @@ class Outcomes:
         self.expired: list[Row] = []
         self.refused: dict[tuple[str, int], list[Row]] = {}
         """The rows by their error and their backoff in ms."""
+        self.deferred: list[Row] = []
         self._table = table
 
     def __bool__(self) -> bool:
-        return bool(self.sent or self.expired or self.refused)
+        return bool(self.sent or self.expired or self.refused or self.deferred)
 
     def add_sent(self, row: Row, message_id: str) -> None:
         self.sent[row._replace(message=None)] = message_id
 
+    def add_deferred(self, row: Row) -> None:
+        self.deferred.append(row._replace(message=None))
+
     def add_refused(self, row: Row, error: str) -> None:
         if row.error is None:
-            label = TaskLabel(_task_name(row), row.id, row.queue)
+            label = TaskLabel(_task_name(row), row.id, queue_of(row))
             text = "%s stays in the outbox, and will be retried: %s"
             log_task(_log, logging.ERROR, label, text, error)
         backoff_ms = max([RETRY_STEPS_MS[0], *filter(row.age_ms().__gt__, RETRY_STEPS_MS)])
@@ -82,6 +87,9 @@ class Outcomes:
         while expired := self.expired[:BATCH_ROWS]:
             await self._table.mark_ended(expired, EXPIRED)
             del self.expired[: len(expired)]
+        while deferred := self.deferred[:BATCH_ROWS]:
+            await self._table.mark_deferred(deferred)
+            del self.deferred[: len(deferred)]
         for (error, backoff_ms), rows in list(self.refused.items()):
             while refused := rows[:BATCH_ROWS]:
                 await self._table.mark_refused(refused, error, now_ms() + backoff_ms)
@@ -91,6 +99,8 @@ class Outcomes:
 
 
 def _task_name(row: Row) -> str | None:
+    if (signal := signal_in(row)) is not None:
+        return signal.name
     with suppress(msgspec.DecodeError, ValueError, LookupError, TypeError, RecursionError):
         return str(msgspec.json.decode(row.message or b"")["body"]["task"])
     return None

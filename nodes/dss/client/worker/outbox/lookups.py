@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.errors import Conflict
 from dss.base.task_formats import OUTBOX_HEADER, OUTBOX_HOLD_HEADER, cut_task_text
 from dss.base.task_states import TaskState
 from dss.client.client import Client
@@ -13,7 +14,8 @@ from dss.client.queues import task_lookups
 from dss.client.queues.queue import requests_of
 from dss.client.worker.outbox.base import OutboxBase
 from dss.client.worker.outbox.forwarding import Outcomes, forward, outgoing
-from dss.client.worker.outbox.rows import CANCELLED, PENDING, Row, decode_message, now_ms
+from dss.client.worker.outbox.rows import CANCELLED, PENDING, SENT, Row, decode_message, now_ms
+from dss.client.worker.outbox.signal_rows import signal_in
 
 HOLD_MS: Final = 60_000
 """The delay with which a row is sent in order to be cancelled."""
@@ -24,7 +26,15 @@ async def hold(outbox: OutboxBase, row: Row, client: Client) -> None:
 
     A relay may already have read the row, so changing the row would not be enough. This sends the
     message first, with a delay. The queue then discards one of the two.
+
+    Raises:
+        Conflict: the row has a signal that no node has refused. A relay may be sending it.
     """
+    if signal_in(row) is not None:
+        if row.error is None:
+            raise Conflict(f"{row.id} is a signal, which can be cancelled only after a refusal")
+        await outbox._table_for(client).mark_ended([row], CANCELLED)
+        return
     queue = client.queue(row.queue)
     await task_lookups.check_may_cancel(requests_of(queue), row.id)
     table = outbox._table_for(client)
@@ -66,6 +76,10 @@ def describe_row(row: Row) -> dict[str, Any]:
         call = msgspec.json.decode(message.body)
         arguments = {"args": _text(call.get("args", [])), "kwargs": _text(call.get("kwargs", {}))}
         status |= {"task": {"name": call["task"], **arguments}, "key": message.key}
+    if (signal := signal_in(row)) is not None:
+        status["name"] = signal.name
+    if row.state == SENT:  # Only a signal is sent without becoming a message.
+        return status | {"state": TaskState.SUCCEEDED}
     if row.state != PENDING:
         return status | {"state": TaskState(row.state)}
     detail = row.error or "no worker has relayed it from the outbox yet"

@@ -30,6 +30,8 @@ from dss.client.worker.outbox.database import DatabaseError
 from dss.client.worker.outbox.forwarding import SEND_S, Outcomes, forward, outgoing
 from dss.client.worker.outbox.reader import QUEUES_MAX, Reader
 from dss.client.worker.outbox.rows import Row, now_ms
+from dss.client.worker.outbox.signal_forwarding import forward_signals
+from dss.client.worker.outbox.signal_rows import SIGNALS_PREFIX, is_signal
 from dss.client.worker.outbox.table import BATCH_ROWS, COUNT_ROWS_MAX, Backlog, Table
 
 LOCK_PREFIX: Final = "dss/outbox/"
@@ -274,19 +276,22 @@ class Relay:
             }
             return False
         self._may_have_backlog = True
-        sends = [self._start(queue, rows, deadline_s) for queue, rows in by_queue.items()]
-        await asyncio.wait(sends, timeout=SLOW_QUEUE_S)
-        was_first = await self._outcomes.save()
+        was_first = True
+        for are_signals in (False, True):  # A signal's run may be among the tasks.
+            sends = [
+                self._start(queue, rows, deadline_s)
+                for queue, rows in by_queue.items()
+                if is_signal(rows[0]) == are_signals
+            ]
+            if sends:
+                await asyncio.wait(sends, timeout=SLOW_QUEUE_S)
+                was_first &= await self._outcomes.save()
         return was_first or self._role == "leader"
 
     def _start(self, queue: str, rows: list[Row], deadline_s: float) -> asyncio.Task[None]:
         async def send() -> None:
             try:
-                items = list(outgoing(rows, self._outcomes))
-                time_limit_s = deadline_s - clock_s()
-                if items and time_limit_s > 0:
-                    target, worker = self._client.queue(queue), self._outbox._worker
-                    await forward(target, items, worker, self._outcomes, time_limit_s)
+                await self._forward(queue, rows, deadline_s)
             except Exception as error:
                 count = self._failures.get(queue, (0, ""))[0]
                 self._failures[queue] = count + 1, reason_of(error)
@@ -296,6 +301,16 @@ class Relay:
                 self._failures.pop(queue, None)
 
         return self._occupy(queue, send(), "sending")
+
+    async def _forward(self, queue: str, rows: list[Row], deadline_s: float) -> None:
+        if is_signal(rows[0]):  # A run remembers its signals, so they have no deadline.
+            await forward_signals(self._client, rows, self._table, self._outcomes)
+            return
+        items = list(outgoing(rows, self._outcomes))
+        time_limit_s = deadline_s - clock_s()
+        if items and time_limit_s > 0:
+            target, worker = self._client.queue(queue), self._outbox._worker
+            await forward(target, items, worker, self._outcomes, time_limit_s)
 
     def _occupy(self, queue: str, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Leave a queue's rows out of the reads until `work` has ended."""
@@ -375,7 +390,10 @@ class Relay:
         if self._unreadable_since_s is not None:
             return f": {self._database_error}"
         for queue, (_, reason) in self._failures.items():
-            return f". Queue {queue!r} takes no messages: {reason}"
+            name = queue.removeprefix(SIGNALS_PREFIX)
+            return (
+                f". Queue {name!r} takes no {'messages' if name == queue else 'signals'}: {reason}"
+            )
         return ""
 
 

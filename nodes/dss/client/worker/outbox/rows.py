@@ -134,6 +134,8 @@ class NewRow(NamedTuple):
     created_ms: int
     keep_ms: int
     """How long the row stays after it has been relayed."""
+    message_id: str | None = None
+    """For a signal, the id of its run."""
 
 
 class Row(NamedTuple):

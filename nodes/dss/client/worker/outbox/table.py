@@ -3,8 +3,8 @@
 The table has these columns, besides those of `Row` and `NewRow`:
 
 * `seq`: the primary key, which the database increments. It is the order of the sends.
-* `due_ms`: for a pending row, 0, or when a refused row is retried, or a negative number if the row
-  is parked (`reader.py`). For other rows, when to delete them.
+* `due_ms`: for a pending row, 0, or when a refused row or a deferred signal is retried, or a
+  negative number if the row is parked (`reader.py`). For other rows, when to delete them.
 
 One index, on (state, due_ms, seq), serves the relay. Another one finds an `id`.
 """
@@ -38,6 +38,8 @@ PARK_ROWS: Final = 900
 COUNT_ROWS_MAX: Final = 1_000
 """A count stops at this many rows, so that its cost does not grow with the backlog."""
 ERROR_CHARS_MAX: Final = 1_000
+DEFER_MS: Final = 1_000
+"""The backoff of a deferred signal (`signal_forwarding.py`)."""
 
 _COLUMNS: Final = "seq, id, queue, state, created_ms, message_id, error"
 _IS_PENDING: Final = f"state = '{PENDING}'"
@@ -77,7 +79,7 @@ def insertions(database: Database, rows: Sequence[NewRow]) -> Iterator[Statement
     count = min(_INSERT_ROWS, max(1, BATCH_BYTES // 4 // size_max))
     # aiomysql cannot escape bytes with recent versions of PyMySQL.
     is_hex = database.dialect == "mysql"
-    marks = f"(?, ?, {'UNHEX(?)' if is_hex else '?'}, ?, ?, '{PENDING}', 0)"
+    marks = f"(?, ?, {'UNHEX(?)' if is_hex else '?'}, ?, ?, ?, '{PENDING}', 0)"
     for first in range(0, len(rows), count):
         part = rows[first : first + count]
         values = [
@@ -87,6 +89,7 @@ def insertions(database: Database, rows: Sequence[NewRow]) -> Iterator[Statement
                 row.message.hex() if is_hex else row.message,
                 row.created_ms,
                 row.keep_ms,
+                row.message_id,
             )
             for row in part
         ]
@@ -142,6 +145,27 @@ class Table:
     async def get(self, row_id: str) -> Row | None:
         found = await self._select(ROW_BY_ID, row_id)
         return Row.of(found[0]) if found else None
+
+    async def get_many(self, row_ids: Sequence[str]) -> dict[str, Row]:
+        """Return up to `BATCH_ROWS` rows by their ids, without their messages."""
+        if not row_ids:
+            return {}
+        sql = f"SELECT {_COLUMNS}, NULL FROM {TABLE} WHERE id IN ({_marks(len(row_ids))})"
+        return {row.id: row for row in map(Row.of, await self._select(sql, *row_ids))}
+
+    async def first_deferred(self, signals: Sequence[Row]) -> dict[str, int]:
+        """Map the runs of these signals to the `seq` of their first other deferred signal."""
+        marks = _marks(len(signals))
+        is_other = _unindexed(f"error IS NULL AND message_id IN ({marks}) AND seq NOT IN ({marks})")
+        found = await self._select(
+            f"SELECT message_id, MIN(seq) FROM {TABLE} WHERE {_IS_PENDING} "
+            f"AND due_ms BETWEEN 1 AND ? AND {is_other} GROUP BY message_id",
+            # Another relay may have deferred a signal, by a clock that is ahead.
+            now_ms() + 5 * DEFER_MS,
+            *[row.message_id for row in signals],
+            *[row.seq for row in signals],
+        )
+        return {str(run_id): int(seq) for run_id, seq in found}
 
     async def first_due(self) -> list[Candidate]:
         """Return the first rows that are due. Parked rows come first."""
@@ -246,6 +270,10 @@ class Table:
         text = error.replace("\0", " ").encode("ascii", "backslashreplace")[:ERROR_CHARS_MAX]
         start = f"UPDATE {self._by_key} SET error = ?, due_ms = ?"
         return await self._change(start, [text.decode(), retry_at_ms], rows, _IS_PENDING)
+
+    async def mark_deferred(self, rows: Sequence[Row]) -> int:
+        start = f"UPDATE {self._by_key} SET due_ms = ?"
+        return await self._change(start, [now_ms() + DEFER_MS], rows, _IS_PENDING)
 
     async def backlog(self) -> Backlog:
         # Refused rows are last in the index, so they are counted by themselves.

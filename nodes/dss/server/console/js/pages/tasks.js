@@ -145,7 +145,7 @@ function Coverage({ isRunning, error, scan, names, denied, rows = [], stop, exte
   );
 }
 
-function Results(parameters) {
+function Results({ openId, ...parameters }) {
   const search = useSearch(parameters);
   const { rows = [], isRunning, scan, sourcesFor } = search;
   const empty =
@@ -156,11 +156,12 @@ function Results(parameters) {
       history.
     <//>`;
   return html`<${Coverage} ...${search} />
-    <${TaskTable} rows=${rows} columns=${COLUMNS} empty=${empty} sourcesFor=${sourcesFor} isFiltered />`;
+    <${TaskTable} rows=${rows} columns=${COLUMNS} empty=${empty} sourcesFor=${sourcesFor}
+      openId=${openId} isFiltered />`;
 }
 
 export function Tasks({ parameters }) {
-  const { search, substring, state, prefix } = parameters;
+  const { search, substring, state, prefix, open } = parameters;
   const query = { ...searchQuery({ search: search?.trim(), substring }), state, prefix };
   const start = html`<${Empty} title="Find a task in any queue">
     Enter its id, or words from its name, arguments, key or error. The search covers waiting and
@@ -174,6 +175,6 @@ export function Tasks({ parameters }) {
         <${Search} label="Queue prefix" parameter="prefix" value=${prefix} />
         <${Select} label="State" parameter="state" value=${state} options=${STATE_OPTIONS} />
       </div>
-      ${query.search || state ? html`<${Results} key=${JSON.stringify(query)} ...${query} />` : start}
+      ${query.search || state ? html`<${Results} key=${JSON.stringify(query)} ...${query} openId=${open} />` : start}
     <//>`;
 }

@@ -3,7 +3,8 @@
 import { Facts, nameLink } from "../components.js";
 import { ago, bytes, dateTime, duration, withoutOverrides } from "../format.js";
 import { html } from "../preact.js";
-import { bodyText, errorText, frameworkName, isUnfinished, stateBadge } from "./rows.js";
+import { bodyText, dueOf, errorText, frameworkName, isRun, isUnfinished, stateBadge } from "./rows.js";
+import { taskLink, timeline } from "./timeline.js";
 
 const NOT_SHOWN = "Not shown, because the message is large, not JSON or no longer stored";
 
@@ -28,6 +29,7 @@ function statusFacts(row) {
   const hasRun = started_at_ms && ended_at_ms && row.state !== "acknowledged" && !isUnfinished(row);
   return [
     ["Queue", nameLink("queues", queue)],
+    ["Parent", row.parent && taskLink(row.parent)],
     ["Key", withoutOverrides(row.key)],
     ["Priority", message?.priority],
     ["State", stateBadge(row)],
@@ -35,7 +37,7 @@ function statusFacts(row) {
     ["Now in queue", location && location !== queue ? nameLink("queues", location) : null],
     ["Attempts", row.attempts],
     ["Sent", time(row.sent_at_ms)],
-    ["Due", time(row.due_at_ms)],
+    ["Due", time(dueOf(row))],
     ["Started", time(started_at_ms)],
     ["Ended", time(ended_at_ms)],
     ["Took", hasRun ? duration(Math.max(0, ended_at_ms - started_at_ms)) : null],
@@ -63,10 +65,12 @@ function storedMessage({ task, message, body_preview }) {
 }
 
 export function details(row) {
-  const { id, task, error } = row;
+  const { id, error } = row;
+  const task = row.task && isRun(row) ? { ...row.task, framework: "workflow" } : row.task;
   const traceback = error?.traceback && `${error.traceback}\n${errorText(error)}`;
   return html`
     <${Facts} items=${[...(task ? taskFacts(task, id) : []), ...statusFacts(row)]} />
+    ${timeline(row)}
     ${traceback && html`<pre aria-label="Traceback" tabindex="0">${traceback}</pre>`}
     ${storedMessage(row)}`;
 }

@@ -10,7 +10,7 @@
 //                 many it has succeeded, and what has happened to the others or needs attention
 
 import { path, queues, withRetries } from "../api.js";
-import { holderOf, isDeadLetter, isUnfinished, MESSAGE_ID, taskIdOf } from "./rows.js";
+import { dueOf, holderOf, isDeadLetter, isRun, isUnfinished, MESSAGE_ID, taskIdOf } from "./rows.js";
 
 const BATCH = 100;
 const route = (row, rest) => `${path`queues/${holderOf(row)}`}/${rest}`;
@@ -30,6 +30,7 @@ async function cancel([row]) {
   // A node of 0.4.0 refuses `state`, even if it is null. It would not notify the callers.
   const body = { id, by: id === row.id ? "message" : "task", state: null };
   const status = await withRetries(() => queues.post(route(row, "tasks/cancel"), body));
+  if (status.cancelling && isRun(status)) return { count: 1 }; // It ends after its cleanup.
   if (status.state !== "cancelled") return { count: 0, problem: whyNotCancelled(status) };
   const failure = status.not_notified;
   return {
@@ -62,6 +63,7 @@ export const CANCEL = {
       "A waiting task never runs. A running one is interrupted, which can leave its work half done, and is not retried.",
       refusal &&
         `${rows.length > 1 ? "At least one task" : "This task"} may run to its end: ${refusal}.`,
+      rows.some(isRun) && "A workflow's run cancels its children, and may still run cleanup steps.",
       has("celery") && "The rest of a chain or chord does not run.",
     ];
     return sentences.filter(Boolean).join(" ");
@@ -74,7 +76,7 @@ const RUN_NOW = {
   phrase: (what) => `Run ${what} now`,
   done: "Ended the delay of",
   batch: BATCH,
-  appliesTo: ({ state, due_at_ms }) => state === "waiting" && due_at_ms != null,
+  appliesTo: (row) => row.state === "waiting" && dueOf(row) != null,
   effect: () => "This ends the delay, or the backoff before a retry.",
   async run(rows) {
     const { count } = await queues.post(route(rows[0], "promote"), idsOf(rows));

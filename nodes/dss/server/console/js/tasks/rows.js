@@ -27,7 +27,13 @@ export const STATES = {
 export const ENDINGS = Object.keys(STATES).filter(
   (state) => !["waiting", "running", "moved", "unknown"].includes(state),
 );
-const FRAMEWORKS = { worker: "Worker", django: "Django", celery: "Celery", dramatiq: "Dramatiq" };
+const FRAMEWORKS = {
+  worker: "Worker",
+  workflow: "Workflow",
+  django: "Django",
+  celery: "Celery",
+  dramatiq: "Dramatiq",
+};
 const REASON_TONES = { retry: "warn", unknown_task: "bad", wrong_arguments: "bad" };
 const RETRY_CAUSES = { nacked: "No reason given", expired: "Its lease expired" };
 const NO_ARGUMENTS = ["[]", "()", "{}"];
@@ -39,6 +45,11 @@ export const MESSAGE_ID = /^\d+-\d+$/;
 export const taskIdOf = ({ task_id, task, id }) => task_id || task?.id || id;
 export const frameworkName = (id) => (Object.hasOwn(FRAMEWORKS, id) ? FRAMEWORKS[id] : id);
 export const isUnfinished = ({ state }) => state === "waiting" || state === "running";
+/** A status has a run's steps, and a listing has its headers. */
+export const isRun = ({ steps, message }) =>
+  !!(steps || message?.headers?.["dss-task"]?.startsWith("workflow "));
+/** Returns when a task's delay ends. That of a waiting run says nothing: its steps have the timers. */
+export const dueOf = (row) => (row.waiting?.reason === "workflow" ? undefined : row.due_at_ms);
 export const isDeadLetter = ({ state, location }) => state === "failed" && !!location;
 /** Returns the queue that stores the row's message. */
 export const holderOf = (row) => (isDeadLetter(row) ? row.location : row.queue);
@@ -142,13 +153,13 @@ export function taskLines(row, idLine = html`<small>${shortId(row)}</small>`) {
 
 /** Says why a task waits, where it runs, or when it has ended. */
 function situationOf(row) {
-  const { state, waiting, due_at_ms, started_at_ms, ended_at_ms, worker } = row;
+  const { state, waiting, started_at_ms, ended_at_ms, worker } = row;
   if (state === "running") {
     const since = started_at_ms && `for ${duration(Math.max(0, Date.now() - started_at_ms))}`;
     return [since, worker && `in ${worker}`].filter(Boolean).join(" ");
   }
   if (state !== "waiting") return ended_at_ms && ago(Date.now() - ended_at_ms);
-  const due = due_at_ms && `due in ${duration(Math.max(0, due_at_ms - Date.now()))}`;
+  const due = dueOf(row) && `due in ${duration(Math.max(0, dueOf(row) - Date.now()))}`;
   return [waiting?.detail, due].filter(Boolean).join("; ");
 }
 
@@ -164,7 +175,7 @@ export function stateLines(row) {
   return html`<div class="lines">
     ${stateBadge(row)}
     ${note(situationOf(row))}
-    ${cancelling && note("It was cancelled, but has not stopped yet", "warn")}
+    ${cancelling && note(`It was cancelled, ${isRun(row) ? "and is cleaning up" : "but has not stopped yet"}`, "warn")}
     ${progress != null && note(`Progress: ${JSON.stringify(progress)}`)}
     ${failure && (isUnfinished(row) ? note(`Last error: ${failure}`, "warn") : note(failure, "bad"))}
   </div>`;

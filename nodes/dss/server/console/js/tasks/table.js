@@ -96,10 +96,14 @@ function SelectionBar({ rows, selected, setSelected, sourcesFor, isFiltered }) {
 /**
  * A table of task rows. An open row stays on the page after it has left the listing, and then shows
  * how its task has ended. `columns` follow the state. `sourcesFor(name)` returns `{sources, matches}`
- * for a `Scan` of the whole listing for one name.
+ * for a `Scan` of the whole listing for one name. The task `openId` opens once it is listed.
  */
-export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered }) {
+export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered, openId }) {
   const [open, setOpen] = useState(null);
+  const linked = openId && rows.find((row) => taskIdOf(row) === openId);
+  useEffect(() => {
+    if (linked) setOpen(linked);
+  }, [!!linked]);
   const [chosen, setSelected] = useState([]);
   const byKey = new Map(rows.map((row) => [rowKey(row), row]));
   const openKey = open && rowKey(open);
