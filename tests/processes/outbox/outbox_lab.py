@@ -100,6 +100,9 @@ class SqlAlchemySender:
     async def send_many(self, session, calls):
         return await self._done(self.outbox.send_many(session, calls))
 
+    async def signal(self, session, workflow, *args, **options):
+        return await self._done(self.outbox.signal(session, workflow, *args, **options))
+
     async def commit(self, task, *args):
         async with self.transaction() as session:
             return await self.send(session, task, *args)

@@ -173,3 +173,26 @@ connection.close()
 with pytest.raises(Invalid, match="switched to another database"):
     double.enqueue(1)
 """)
+
+
+@each_database
+def test_workflow__is_sent_signalled_and_cancelled_with_its_transaction(execute):
+    execute("""
+runs = sync.Worker(sync.connect(), queue="QUEUE")
+outbox = Outbox(runs)
+
+@runs.workflow("approve", result_ttl=60)
+def approve(run):
+    return run.signal("approval")
+
+with transaction.atomic():
+    run_id, unwanted = outbox.send(approve), outbox.send(approve)
+    with suppress(Abort), transaction.atomic():
+        outbox.signal(approve, run_id, "approval", "rolled back")
+        raise Abort
+    outbox.signal(approve, run_id, "approval", {"by": "finance"})
+assert approve.cancel(unwanted).state == "cancelled"
+run_until_empty(runs)
+assert approve.result(run_id) == {"by": "finance"}
+assert approve.status(unwanted).state == "cancelled"
+""")

@@ -100,6 +100,47 @@ def test_mistakes__get_an_error_with_the_next_step(outbox, engine, ship, tmp_pat
     assert rows_of(outbox) == []
 
 
+@pytest.fixture
+def ingest(outbox):
+    return outbox._worker.workflow("ingest")(lambda run: None)
+
+
+def test_rows_of_a_run_and_its_signal__have_the_stored_format(outbox, engine, ingest):
+    with engine.begin() as connection:
+        run_id = outbox.send(connection, ingest)
+        row_id = outbox.signal(connection, ingest, run_id, "approval", {"by": "ann"})
+    run, signal = rows_of(outbox)
+    assert (run.message_id, decode_message(run.message).headers["dss-task"]) == (
+        None,
+        "workflow 0 ingest",
+    )
+    assert (signal.id, signal.queue, signal.message_id) == (row_id, "signals//tasks", run_id)
+    assert json.loads(signal.message) == {
+        "id": run_id, "name": "ingest", "signal": "approval", "value_json": '{"by":"ann"}',
+        "dedup_id": row_id,
+    }  # fmt: skip
+
+
+def test_invalid_signal__is_refused_before_anything_is_written(outbox, engine, ship, ingest):
+    run_id, foreign = "7" * 32, Worker().workflow("foreign")(lambda run: None)
+    with engine.begin() as connection:
+        for arguments, text in (
+            ((ship, run_id, "approval"), "@worker.workflow"),
+            ((foreign, run_id, "approval"), "another worker"),
+            ((ingest, "0-1", "approval"), "32 hexadecimal digits"),
+            ((ingest, None, "approval"), "32 hexadecimal digits"),
+            ((ingest, run_id, ""), "a signal's name"),
+            ((ingest.with_options(queue="q" * 248), run_id, "approval"), "247 bytes"),
+        ):
+            with pytest.raises(Invalid, match=text):
+                outbox.signal(connection, *arguments)
+        with pytest.raises(Invalid, match="dedup_id"):
+            outbox.signal(connection, ingest, run_id, "approval", dedup_id="")
+        with pytest.raises(TooLarge):
+            outbox.signal(connection, ingest, run_id, "approval", '"' * 2**18)
+    assert rows_of(outbox) == []
+
+
 class Order:
     """Stands for a mapped class."""
 

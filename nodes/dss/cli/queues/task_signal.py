@@ -1,7 +1,6 @@
 """`dss task signal`, which sends a value to a run of a workflow."""
 
 import argparse
-import os
 import secrets
 import sys
 import time
@@ -46,7 +45,7 @@ def signal(args: argparse.Namespace) -> int:
 def _json_text(value: str) -> str:
     """Return the argument, or standard input for `-`, as validated JSON."""
     source = "standard input" if value == "-" else "VALUE"
-    data = sys.stdin.buffer.read(BODY_BYTES_MAX + 1) if value == "-" else os.fsencode(value)
+    data = sys.stdin.buffer.read(BODY_BYTES_MAX + 1) if value == "-" else value.encode()
     if len(data) > BODY_BYTES_MAX:
         message = f"{source} has over {BODY_BYTES_MAX:,} bytes: store it, and send a reference"
         raise CliError(message, EXIT_USAGE, "too_large")

@@ -1,0 +1,72 @@
+"""`dss task` follows, signals and cancels real runs."""
+
+import json
+from uuid import uuid4
+
+import pytest
+
+from dss.cli.main import main
+from dss.client import sync
+from dss.testing import run_until_empty
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def worker(cluster):
+    with sync.connect(cluster.endpoints()) as client:
+        yield sync.Worker(client, queue=f"commands-{uuid4().hex}")
+
+
+@pytest.fixture
+def dss_task(cluster, worker, capsys):
+    def run(name, *words):
+        capsys.readouterr()
+        code = main(["task", name, worker.queue, *words, "--endpoints", cluster.endpoints()])
+        return code, "".join(capsys.readouterr())
+
+    return run
+
+
+def test_run__is_shown_with_its_child_and_counts_a_signal_once(worker, dss_task):
+    plain = worker.task("plain")(print)
+
+    @worker.workflow("review")
+    def review(run):
+        return [run.signal("vote", step=f"vote {number}") for number in range(2)]
+
+    @worker.workflow("ingest", result_ttl=60)
+    def ingest(run):
+        return run.child("review", review.prepare())
+
+    run_id, task_id = ingest.send(), plain.send()
+    run_until_empty(worker)
+    [gather] = json.loads(dss_task("status", run_id, "--json")[1])["steps"]
+    child_id = gather["children"]["sample"][0]["id"]
+    assert f"unfinished  {worker.queue} {child_id}" in dss_task("status", run_id)[1]
+    assert f"parent        {worker.queue} {run_id}" in dss_task("status", child_id)[1]
+
+    vote = ("signal", child_id, "vote", '{"by": "ann"}', "--dedup-id", "ann")
+    assert dss_task(*vote) == (0, f'sent the signal "vote" to run {child_id}\n')
+    assert "nothing was added" in dss_task(*vote)[1]
+    assert dss_task("signal", child_id, "vote")[0] == 0
+    run_until_empty(worker)
+    assert ingest.result(run_id) == [{"by": "ann"}, None]
+    code, out = dss_task("watch", run_id)
+    assert (code, 'gather "review": succeeded' in out) == (0, True)
+
+    for wrong_id, error in ((run_id, "run_ended"), (task_id, "not_a_run"), ("x", "unknown_run")):
+        code, out = dss_task("signal", wrong_id, "vote", "--json")
+        assert (code, json.loads(out)["code"]) == (1, error)
+
+
+def test_cancelled_run__is_reported_as_cleaning_up(worker, dss_task):
+    @worker.workflow("rent")
+    def rent(run):
+        run.signal("returned")
+
+    run_id = rent.send()
+    run_until_empty(worker)
+    code, out = dss_task("cancel", run_id, "--wait", "0")
+    assert (code, "still cleans up" in out) == (75, True)
+    assert "cancelled, cleaning up" in dss_task("status", run_id)[1]
