@@ -2,12 +2,13 @@
 
 import threading
 from contextlib import contextmanager
-from types import ModuleType
+from types import SimpleNamespace
 from uuid import uuid4
 
 import psycopg
 import pytest
 
+from dss.cli.main import main
 from dss.client import sync
 from dss.testing import run_until_empty
 from helpers.manual.examples import ROOT, examples
@@ -28,7 +29,7 @@ def page(cluster, database_url, monkeypatch):
     monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
     monkeypatch.setenv("DATABASE_URL", database_url)
     monkeypatch.setenv("QUEUE", f"recipes-{uuid4().hex}")
-    module = ModuleType("recipes")
+    module = SimpleNamespace(__name__="recipes")
     for example in examples(ROOT / "docs/guides/recipes.md"):
         exec(compile("\n" * example.line + example.text, example.page, "exec"), vars(module))
     with module.client:
@@ -65,7 +66,7 @@ def test_final_failure__is_acted_on_once(page, end):
     page.print = write
     exports = page.client.queue(f"exports-{uuid4().hex}")
     if end not in ("success", "exception"):  # No worker receives from that queue.
-        exports.create(max_deliveries=1, **{"ttl": 1} if end == "expiry" else {})
+        exports.create(max_deliveries=1)
         page.export = page.export.with_options(queue=exports.name)
     if end == "expiry":
         brief = page.export.with_options(ttl=0.2)
@@ -101,7 +102,7 @@ def test_debounce__runs_once_after_a_burst_and_again_for_a_change_meanwhile(page
         if is_quiet:
             page.client.cache.delete(f"changing/{document}")
         [waiting] = queue.peek(state="delayed")
-        queue.run_now(waiting.id)
+        assert main(["queue", "run-now", queue.name, waiting.id]) == 0
         run_until_empty(page.worker, delayed=False)
 
     page.rebuild_index = rebuild

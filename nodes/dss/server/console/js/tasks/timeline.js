@@ -38,7 +38,7 @@ function childList(children) {
     (state) => `${number(children[state])} ${state}`,
   );
   const item = (child) =>
-    html`<li key=${child.index}>${stateBadge(child.state)} ${child.index} ${taskLink(child)}</li>`;
+    html`<li key=${child.index}>${stateBadge(child.state)} #${child.index} ${taskLink(child)}</li>`;
   return html`<details>
     <summary>Children: ${counts.join(", ")}</summary>
     <ul>
@@ -63,7 +63,7 @@ function stepItem(step) {
 
 export function timeline({ steps, earlier_steps }) {
   if (!steps?.length) return null;
-  return html`<ol class="timeline" aria-label="Steps">
+  return html`<ol class="run-steps" aria-label="Steps">
     ${earlier_steps > 0 && html`<li><div class="muted">${plural(earlier_steps, "earlier step")}</div></li>`}
     ${steps.map(stepItem)}
   </ol>`;
