@@ -47,11 +47,22 @@ async def mark_refused(table, rows):
     assert await table.mark_refused(rows, "too large", 1) == len(rows)
 
 
+async def find_deferred(table, rows):
+    assert await table.first_deferred(rows) == {}
+
+
+async def get_many(table, rows):
+    assert len(await table.get_many([row.id for row in rows])) == len(rows)
+
+
 @pytest.mark.parametrize("driver", ["postgresql+asyncpg", "postgresql+psycopg"])
 @pytest.mark.parametrize(
     ("step", "message_bytes"),
-    [(read, 10), (read, 17_000), (mark_sent, 10), (mark_expired, 10), (mark_refused, 10)],
-)
+    [
+        (read, 10), (read, 17_000), (mark_sent, 10), (mark_expired, 10), (mark_refused, 10),
+        (find_deferred, 10), (get_many, 10),
+    ],
+)  # fmt: skip
 def test_sudden_backlog__is_not_read_for_each_batch(new_database, driver, step, message_bytes):
     url = new_database(driver)
     create_tables(url)

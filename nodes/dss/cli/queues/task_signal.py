@@ -4,6 +4,7 @@ import argparse
 import secrets
 import sys
 import time
+from shlex import quote
 
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import BODY_BYTES_MAX
@@ -67,6 +68,6 @@ def _add_advice(args: argparse.Namespace, error: CliError, dedup_id: str) -> Non
         )
     elif is_transient(error):
         error.args = (
-            f"{str(error).rstrip('.')}. Repeat the command with --dedup-id {dedup_id}, so that the "
-            "signal counts once",
+            f"{str(error).rstrip('.')}. Repeat the command with --dedup-id {quote(dedup_id)}, so "
+            "that the signal counts once",
         )

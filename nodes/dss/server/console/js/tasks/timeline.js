@@ -1,7 +1,7 @@
 // The steps of a workflow's run, and the links between a run and its children.
 
 import { badge } from "../components.js";
-import { dateTime, duration, number, plural, shorten, withoutOverrides } from "../format.js";
+import { dateTime, duration, number, plural, shortenMiddle, withoutOverrides } from "../format.js";
 import { html } from "../preact.js";
 import { link } from "../router.js";
 import { STATES } from "./rows.js";
@@ -18,9 +18,9 @@ const stateBadge = (state) =>
   badge(...(Object.hasOwn(STEP_STATES, state) ? STEP_STATES[state] : [state]));
 
 /** Links to a search that opens the task's details. */
-export const taskLink = ({ queue, id }) =>
+export const taskLink = ({ queue, id }, text = id) =>
   html`<span>
-    <a href=${link("tasks", null, { search: id, prefix: queue, open: id })}><code>${id}</code></a>
+    <a href=${link("tasks", null, { search: id, prefix: queue, open: id })}><code>${text}</code></a>
     ${" "}in ${withoutOverrides(queue)}
   </span>`;
 
@@ -38,7 +38,9 @@ function childList(children) {
     (state) => `${number(children[state])} ${state}`,
   );
   const item = (child) =>
-    html`<li key=${child.index}>${stateBadge(child.state)} #${child.index} ${taskLink(child)}</li>`;
+    html`<li key=${child.index}>
+      ${stateBadge(child.state)} #${child.index} ${taskLink(child, shortenMiddle(child.id, 13))}
+    </li>`;
   return html`<details>
     <summary>Children: ${counts.join(", ")}</summary>
     <ul>
@@ -53,9 +55,9 @@ function stepItem(step) {
   return html`<li>
     ${stateBadge(state)}
     <div>
-      <strong>${shorten(name, 200)}</strong>${" "}<span class="muted">${type}</span>
+      <strong>${withoutOverrides(name)}</strong>${" "}<span class="muted">${type}</span>
       <small>${timesOf(step)}</small>
-      ${error && html`<small class="bad">${withoutOverrides(error)}</small>`}
+      ${error && html`<small class=${state === "failed" ? "bad" : ""}>${withoutOverrides(error)}</small>`}
       ${children && childList(children)}
     </div>
   </li>`;
