@@ -48,6 +48,7 @@ async def mark_refused(table, rows):
 
 
 async def find_deferred(table, rows):
+    assert await table.mark_deferred(rows) == len(rows)
     assert await table.first_deferred(rows) == {}
 
 

@@ -17,6 +17,7 @@ from dss.client.worker.outbox.base import KEEP_S, UNCOMMITTED, OutboxBase, check
 from dss.client.worker.outbox.database import Database, Response, Rows, location_of
 from dss.client.worker.outbox.notifications import NOTIFY
 from dss.client.worker.outbox.rows import NewRow, Row
+from dss.client.worker.outbox.signal_rows import is_signal
 from dss.client.worker.outbox.table import ANY_PENDING, ROW_BY_ID
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
@@ -190,9 +191,10 @@ class Outbox(OutboxBase):
         )
 
     def _visible_row(self, row_id: str) -> Row | None:
-        """Return a row as this thread sees it, also if it is uncommitted."""
+        """Return a task's row as this thread sees it, also if it is uncommitted."""
         found = self._execute(self._database(), ROW_BY_ID, [row_id], self._execute_here)
-        return Row.of(found[0]) if found else None
+        row = Row.of(found[0]) if found else None
+        return None if row is None or is_signal(row) else row
 
     def _check_committed(self) -> None:
         wrapper = connections[self._alias]

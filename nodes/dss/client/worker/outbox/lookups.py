@@ -33,7 +33,7 @@ async def hold(outbox: OutboxBase, row: Row, client: Client) -> None:
     if signal_in(row) is not None:
         if row.error is None:
             raise Conflict(
-                "conflict", f"{row.id} is a signal, which can be cancelled only after a refusal"
+                "not_refused", f"{row.id} is a signal, which can be cancelled only after a refusal"
             )
         await outbox._table_for(client).mark_ended([row], CANCELLED)
         return
