@@ -64,6 +64,7 @@ nav:
   - Background tasks:
       - guides/tasks.md
       - guides/workers.md
+      - guides/workflows.md
       - guides/outbox.md
       - guides/celery.md
       - guides/dramatiq.md
@@ -93,6 +94,7 @@ nav:
       - reference/client.md
       - reference/task-states.md
       - reference/tasks.md
+      - reference/workflows.md
       - reference/outbox.md
       - reference/workers.md
       - reference/values.md

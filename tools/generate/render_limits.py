@@ -126,6 +126,16 @@ _GROUPS: Final = {
         Row("HEADER_CHARS_MAX", "header name or value"),
         Row("LONG_POLLS_MAX", "long polls per node", "polls"),
     ),
+    "Workflows": (
+        Row("RUN_STEPS_MAX", "steps per run", "steps"),
+        Row("RUN_SIGNALS_MAX", "signals per run", "signals"),
+        Row("STEP_NAME_CHARS_MAX", "name of a step or signal"),
+        Row("BODY_BYTES_MAX", "result of a step, or value of a signal"),
+        Row("GATHER_CHILDREN_MAX", "children per `gather`", "children"),
+        Row("GATHER_QUEUES_MAX", "queues per `gather`", "queues"),
+        Row("RUN_CHILDREN_MAX", "children per run", "children"),
+        Row("RUN_BYTES_MAX", "journal of a run", note=True),
+    ),
     "Cache": (
         Row("VALUE_BYTES_MAX", "value"),
         Row("LARGE_VALUE_BYTES_MAX", "Celery message, Celery or Dramatiq result", note=True),

@@ -1,0 +1,1 @@
+"""A document pipeline as one workflow. See examples/README.md."""
