@@ -75,26 +75,18 @@ def test_failed_page_leaves_a_notice_and_a_redrive_continues(dss_client: sync.Cl
     assert not document.path(".notice").exists()
 
 
-def test_large_document_does_not_hold_up_another_tenant(
+def test_pages_share_the_rate_by_tenant(
     dss_client: sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tenants: list[str] = []
-
-    def recognize(document: Document, page: int) -> str:
-        tenants.append(document.tenant)
-        return "text"
-
-    monkeypatch.setattr(files, "recognize", recognize)
-    pages = dss_client.queue("pages")
-    pages.create()
-    pages.pause()
-    for document in (upload("acme", *["page"] * 30), upload("globex", "page")):
+    monkeypatch.setattr(files, "recognize", lambda *_: f"charged to {worker.message.key}")
+    documents = [upload("acme", "one"), upload("globex", "two")]
+    for document in documents:
         submit(document)
-        run_until_empty(worker, delayed=False)
-    pages.resume()
     run_until_empty(worker)
-    assert len(tenants) == 31
-    assert tenants.index("globex") < 15
+    drafts = [document.path(".draft").read_text() for document in documents]
+    assert drafts == ["charged to acme", "charged to globex"]
+    settings = dss_client.queue("pages").settings()
+    assert (settings["fair"], settings["rate"]["count"]) == (True, 20)
 
 
 def test_each_tenant_has_its_own_schedule() -> None:

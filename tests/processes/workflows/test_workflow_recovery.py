@@ -24,7 +24,7 @@ SINGLE = {**NODE_SETTINGS, "REPLICATION_FACTOR": "1"}
 
 def succeeding(nodes, *words):
     done = dss(*words, "--json", env={"DSS_ENDPOINTS": nodes.endpoints()}, timeout=180)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr + nodes.report()
     return json.loads(done.stdout)
 
 
@@ -76,7 +76,7 @@ def test_all_nodes_are_killed__runs_continue_from_their_payload_files(tmp_path):
     nodes = NodeProcesses(tmp_path / "data", (1, 3, 0), NODE_SETTINGS)
 
     def has_spilled(name):
-        metrics = request("GET", f"{nodes.url(name)}/metrics").body
+        metrics = request("GET", f"{nodes.url(name)}/metrics").body.decode()
         return float(re.search(r"^dss_raft_payload_spilled_bytes_total\S* (\S+)", metrics, re.M)[1])
 
     with started(nodes), Jobs(8, tmp_path) as jobs:

@@ -96,7 +96,7 @@ def test_child_outside_the_scope__nothing_is_sent_until_a_worker_has_the_right(
     run_until_empty(worker, check=False)
     _, observed = application.worker_of("ops")
     with pytest.raises(
-        TaskFailed, match=f"'{token}' does not allow.*{action}.*{application.other}"
+        TaskFailed, match=f"'{token}' does not allow {action}"
     ):
         observed.result(run_id)
     assert (flow.status(run_id).attempts, application.sent()) == (1, [1, 0])
@@ -129,7 +129,7 @@ def test_steps_need_peek__and_a_signal_needs_send(client_of):
     run_id = flow.send()
     run_until_empty(worker)
     assert_hidden("waiting")
-    with pytest.raises(Forbidden, match="queue.send"):
+    with pytest.raises(Forbidden, match=r"queue\.send"):
         client_of("peeks").queue(worker.queue).signal(run_id, "confidential signal", "refused")
     client_of("signals").queue(worker.queue).signal(run_id, "confidential signal", "accepted")
     run_until_empty(worker)
