@@ -20,7 +20,7 @@ from helpers.processes.dss_up import environment
 from helpers.processes.nodes import NodeProcesses
 
 WORKER = Path(__file__).with_name("generated_worker.py")
-TIMEOUT_S = 120
+TIMEOUT_S = 90
 NODE_SETTINGS = {"PARTITIONS": "6", "SNAPSHOT_EVERY_ENTRIES": "200"}
 
 

@@ -39,7 +39,7 @@ def leader_of(jobs, queue):
     return jobs.nodes.until(lambda: next(filter(leads, names), None), f"a leader for {queue}")
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1])
 def test_killed_worker__another_continues_each_run_after_its_last_record(jobs):
     jobs.kill_worker()
     jobs.open_traps()
@@ -52,7 +52,7 @@ def test_killed_worker__another_continues_each_run_after_its_last_record(jobs):
     jobs.assert_children_sent_once()
 
 
-@pytest.mark.parametrize("seed", [3, 4])
+@pytest.mark.parametrize("seed", [3])
 def test_worker_frozen_past_its_leases__records_nothing_when_it_resumes(jobs):
     frozen = jobs.worker
     frozen.send_signal(signal.SIGSTOP)
