@@ -79,7 +79,7 @@ class DelaySkipper:
         """Return the delayed messages, starting with the one that is due next."""
         found, skipped_before_s = [], {}
         for name in queues:
-            async for item in delayed_items(client.queue(name)):
+            async for item in peeked_items(client.queue(name)):
                 if self._only_backoffs and not _has_backoff(item):
                     continue
                 if (name, item["id"]) in self.ignored:
@@ -122,12 +122,12 @@ class DelaySkipper:
 
 async def count_chosen_delays(queue: Queue) -> int:
     """Return how many of a queue's delayed messages wait for something other than a backoff."""
-    return sum([not _has_backoff(item) async for item in delayed_items(queue)])
+    return sum([not _has_backoff(item) async for item in peeked_items(queue)])
 
 
-async def delayed_items(queue: Queue) -> AsyncIterator[Mapping[str, Any]]:
-    """Yield the delayed messages of a queue, as `peek` describes them."""
-    args: dict[str, Any] = {"state": "delayed", "limit": LIST_ITEMS_MAX, "body_bytes_max": 0}
+async def peeked_items(queue: Queue, state: str = "delayed") -> AsyncIterator[Mapping[str, Any]]:
+    """Yield the messages of a queue that are in one state, as `peek` describes them."""
+    args: dict[str, Any] = {"state": state, "limit": LIST_ITEMS_MAX, "body_bytes_max": 0}
     while True:
         page = await requests_of(queue).call("peek", args)
         for item in page["items"]:

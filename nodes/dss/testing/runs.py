@@ -12,13 +12,12 @@ from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Invalid
 from dss.base.journals import PARENT_HEADER
-from dss.base.task_ids import KIND_HEADER
 from dss.client import Client, TaskStatus
 from dss.client.queues import task_lookups
 from dss.client.queues.queue import requests_of
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.workflows.waits import timer_skippers
-from dss.testing.delays import delayed_items
+from dss.testing.delays import peeked_items
 
 TIMERS_MAX: Final = 100_000
 """How many timers one call of `run_until_empty` skips."""
@@ -95,17 +94,19 @@ class RunMonitor:
         return [f"{pending} unfinished children of workflows"] if pending > 0 else []
 
     async def _find_suspended(self, client: Client, name: str) -> int:
-        """Add a queue's runs to `suspended`. Return how many delayed messages are children."""
+        """Add a queue's runs to `suspended`. Return how many children are delayed or paused."""
         queue = client.queue(name)
         children = 0
-        async for item in delayed_items(queue):
-            headers = item.get("headers") or {}
-            if headers.get(KIND_HEADER, "").startswith("workflow "):
+        async for item in peeked_items(queue):
+            if item.get("waiting", {}).get("reason") == "workflow":
                 requests = requests_of(queue)
                 status = await task_lookups.stored_status(requests, item["id"], by="message")
                 if status.reason == "workflow":
                     self.suspended[name, item["id"]] = status
-            children += PARENT_HEADER in headers
+            children += PARENT_HEADER in (item.get("headers") or ())
+        async for item in peeked_items(queue, "ready"):
+            is_paused = item.get("waiting", {}).get("reason", "").endswith(("paused", "pause"))
+            children += is_paused and PARENT_HEADER in (item.get("headers") or ())
         return children
 
     async def skip_next_timer(self, client: Client) -> str | None:

@@ -74,6 +74,21 @@ def test_loop_of_short_waits__does_not_replay_once_per_wait(lab, monkeypatch, wa
     assert flow.status(run_id).steps[-1].name == "long"
 
 
+def test_children_in_a_paused_queue__leave_the_worker_empty(lab):
+    @lab.task(queue="pages")
+    def page() -> int:
+        return 1
+
+    @lab.workflow
+    async def flow(run) -> int:
+        return await run.child("page", page.prepare())
+
+    lab.client.queue("pages").create(paused=True)
+    run_id = flow.send()
+    lab.drain(delayed=False, timeout=20)
+    assert flow.status(run_id).steps[0].children.unfinished == 1
+
+
 def test_first_failure__cancels_the_others__and_a_redrive_sends_only_those(lab):
     @lab.task
     def work(number: int) -> int:
