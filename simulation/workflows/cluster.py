@@ -217,7 +217,7 @@ class Node:
 
     def journals(self) -> Journals:
         me = cast(Any, self)
-        return Journals(me, me, me, me, me, me, Timelines(me, me, me))
+        return Journals(me, me, me, me, me, Timelines(me, me, me))
 
     def unix_ms(self) -> int:
         return EPOCH_MS + self._cluster.log_ms

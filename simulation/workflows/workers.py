@@ -273,7 +273,7 @@ class Execution:
             ttl_ms = program.ttl_ms if self._cluster.has_faults else None
             item = MessageWithOptions(message_of(program).message, ttl_ms=ttl_ms)
             children.append(Child(index, program.queue, item))
-        parts = await self._worker.journals.parts(self._queue, children, "tenant")
+        parts = await self._worker.journals.parts(children, "tenant")
         steps = [] if before else [Step(name, "gather", "waiting")]
         await self._write(*steps, gather=GatherChange(name, total, action.fail_fast, "send", parts))
         return self._gathers[name].first_unsent > first

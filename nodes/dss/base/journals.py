@@ -9,6 +9,7 @@ import msgspec
 
 from dss.base.limits import (
     BODY_BYTES_MAX,
+    DELAY_MS_MAX,
     REASON_CHARS_MAX,
     RUN_STEPS_MAX,
     STEP_NAME_CHARS_MAX,
@@ -20,6 +21,8 @@ STEP_ENTRIES_MAX: Final = 5 * RUN_STEPS_MAX
 """A step has several entries if it waits, or if it fails and is redriven."""
 RECORD_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 """The values and children of one `run.record`, which is one command in the Raft log."""
+TIME_MS_MAX: Final = 10**14
+"""Bounds a time or a duration, so that a deadline is before the year 10000."""
 
 StepName = Annotated[str, msgspec.Meta(min_length=1, max_length=STEP_NAME_CHARS_MAX)]
 JsonText = Annotated[str, msgspec.Meta(max_length=BODY_BYTES_MAX)]
@@ -42,9 +45,9 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="entry", t
     """The step's result, or null for none."""
     error: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)] | None = None
     """Why the step has failed, or null if it has not."""
-    duration_ms: Count = 0
+    duration_ms: Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX)] = 0
     """How long the step's function has run, in ms."""
-    timeout_ms: Count | None = None
+    timeout_ms: Annotated[int, msgspec.Meta(ge=0, le=TIME_MS_MAX)] | None = None
     """For a step that waits, the time from `at_ms` to its deadline in ms, or null for none."""
     signal: Count | None = None
     """The `number` of the signal that the step has consumed, or null for none."""
@@ -83,7 +86,7 @@ class ChildOutcome(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Outcomes(msgspec.Struct, frozen=True, tag_field="entry", tag="outcomes"):
-    """The ends of some children. A child has at most one in each round, and none after a success."""
+    """The ends of some children. A child has at most one per round, and none after a success."""
 
     gather: str
     """The name of the gather."""

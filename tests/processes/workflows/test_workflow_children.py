@@ -89,6 +89,28 @@ def test_children_in_a_paused_queue__leave_the_worker_empty(lab):
     assert flow.status(run_id).steps[0].children.unfinished == 1
 
 
+@pytest.mark.parametrize("limit", [{"max_length": 2}, {"max_bytes": 2_000}])
+def test_queue_full_of_waiting_runs__still_gets_their_descendants(lab, limit):
+    lab.queue.create(**limit)
+
+    @lab.task
+    def leaf() -> int:
+        return 1
+
+    @lab.workflow(name="middle", queue="middle")
+    async def middle(run) -> int:
+        return sum(await run.gather("leaves", [leaf.prepare() for _ in range(10)]))
+
+    @lab.workflow
+    async def top(run) -> int:
+        await run.step("large", str.ljust, "", 3_000)
+        return await run.child("middle", middle.prepare())
+
+    run_ids = [top.send(), top.send()]
+    lab.drain()
+    assert [top.result(run_id) for run_id in run_ids] == [10, 10]
+
+
 def test_first_failure__cancels_the_others__and_a_redrive_sends_only_those(lab):
     @lab.task
     def work(number: int) -> int:

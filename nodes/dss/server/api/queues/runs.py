@@ -149,7 +149,7 @@ async def _record(
             check_name(name)
             _authorize_child(caller, gather.name, name)
         children = [_child_of(service, new, at) for at, new in enumerate(gather.children)]
-        parts = await service.journals.parts(queue, children, gather.key)
+        parts = await service.journals.parts(children, gather.key)
         change = GatherChange(gather.name, gather.total, gather.fail_fast, gather.action, parts)
     return await service.journals.record(
         queue, args.receipt, args.writes, args.steps, change, args.suspend

@@ -572,7 +572,9 @@ class QueueMachine(Restores, Schedules, Children, Receives, Parents, Retention, 
     def disk_of(self, queue: str) -> int:
         """Return the part of `payload_bytes` that belongs to `queue`."""
         found = self._queues.get(queue)
-        return self.size(queue) + found.held * ROW_OVERHEAD_BYTES if found else 0
+        if found is None:
+            return 0
+        return found.size + found.held * ROW_OVERHEAD_BYTES + self.workflows.usages.of(queue).disk
 
     def queues_in_use(self) -> list[str]:
         """Return the names of the queues that hold any message, dedup id or schedule."""
@@ -585,7 +587,7 @@ class QueueMachine(Restores, Schedules, Children, Receives, Parents, Retention, 
         The queue's `max_bytes` setting limits this size, which includes the journals of runs.
         """
         found = self._queues.get(queue)
-        return found.size + self.workflows.usages.of(queue).disk if found else 0
+        return found.size + self.workflows.usages.of(queue).journals if found else 0
 
     def mean_size(self, queue: str) -> int:
         """Return the mean bytes per message of `queue` in this partition, dead letters included.
@@ -817,7 +819,10 @@ class QueueMachine(Restores, Schedules, Children, Receives, Parents, Retention, 
         for mark in self.marks.values():
             mark.pin_queue(queue)
         self._drop_unpinned(list(sequences_after(self.payloads.spilled, queue.indexes)))
-        if self.workflows.work is not None and queue.is_allocated:
+        has_tasks = queue.messages.tasks.count or queue.dead.tasks.count
+        if self.workflows.work is not None and (
+            has_tasks or queue.name in self.workflows.usages.queues
+        ):
             self.workflows.work.needs_scan = True
         queue.clear()
         self.schedules.remove_queue(queue.name)

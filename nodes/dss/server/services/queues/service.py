@@ -210,9 +210,8 @@ class QueueService:
         self._upkeep = Upkeep(partitions, view, self.capacity, self.workers, situations, notifier)
         self.timelines = Timelines(transport, partitions, self.payloads)
         self.journals = Journals(
-            transport, partitions, self._registry, self.payloads, self._limits, situations,
-            self.timelines,
-        )  # fmt: skip
+            transport, partitions, self._registry, self.payloads, situations, self.timelines
+        )
         means = Means(
             partitions, self._registry, self.payloads, self._limits, self.workers, self.timelines,
             self._maintenance.before_send, fences={},

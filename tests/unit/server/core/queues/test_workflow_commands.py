@@ -2,9 +2,12 @@
 
 import pytest
 from machine_bench import spill
+from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 from task_bench import CELERY, DAY_MS, TaskBench, task
 
+from dss.base.errors import Invalid
+from dss.base.journals import ChildOutcome
 from dss.base.levels import WORKFLOWS_LEVEL
 from dss.base.limits import MIB
 from dss.base.task_ids import new_task_id, task_key
@@ -16,6 +19,7 @@ from dss.server.core.queues.records import key_hash
 from dss.server.core.queues.task_lookup import look_up_timeline
 from dss.server.core.queues.workflows import commands as w
 from dss.server.core.queues.workflows import parents, runs, store
+from dss.server.core.queues.workflows.restores import check_fragment, fragments_of
 from dss.server.observe.resources import Resources, log_budget
 from dss.server.services.queues.capacity import record_memory_budget
 from helpers.allocations import traced_allocations
@@ -178,6 +182,44 @@ def test_task_with_the_id_of_a_child__in_another_queue__reports_nothing():
     bench.do(c.Send("other", 2, (task(runs.child_key(GATHER_ID, 0).hex()),)))
     bench.do(c.Reject("other", bench.lease(queue="other")))
     assert bench.machine.workflows.links.get(GATHER_ID).unfinished == 1
+
+
+def test_full_queue__accepts_a_signal_only_for_a_run_that_waits_for_one():
+    bench, delivery = started(max_bytes=200)
+    assert signal(bench, delivery[0], 0, size=100)[0] == 200
+    assert code_of(signal(bench, delivery[0], 1, size=100)) == "queue_full"
+    record(bench, delivery, 0, w.NewEntry(b"x" * 300), suspend=w.Suspension(1, signals=True))
+    assert code_of(signal(bench, delivery[0], 1, size=201)) == "queue_full"
+    assert signal(bench, delivery[0], 1, size=100)[0] == 200
+
+
+def test_results_in_a_link__do_not_count_towards_the_size_of_the_childrens_queue():
+    bench = TaskBench()
+    send_children(bench, 0)
+    bench.ack(bench.lease(), b"1" * 1_000)
+    assert bench.machine.size("jobs") == 0 < bench.machine.disk_of("jobs")
+
+
+def test_failure_for_an_earlier_message_of_a_restored_run__does_not_count():
+    bench, delivery = started()
+    record(bench, delivery, 0, gather=gather(1, 0))
+    gather_id = bench.machine.workflows.runs.get(delivery[0]).gather_id("pages")
+    for parent, is_done in [(delivery[0] - 1, False), (delivery[0], True)]:
+        page = encode(runs.OutcomePage(0, parent, [ChildOutcome(0, "a", "cancelled")]))
+        bench.do(w.ReportChildren(delivery[0], "pages", gather_id, (page,)))
+        assert bench.machine.workflows.runs.get(delivery[0]).gathers["pages"].is_done == is_done
+
+
+@pytest.mark.parametrize("change", [{"places": bytearray()}, {"unsent": 7}, {"unfinished": 1}])
+def test_inconsistent_fragment__is_refused_before_it_reaches_the_log(change):
+    bench, delivery = started()
+    record(bench, delivery, 0, STEP, gather=gather(2, 0))
+    fragments = list(fragments_of(bench.machine.workflows.runs.get(delivery[0]), bytes))
+    for fragment in fragments:
+        check_fragment(fragment)
+    name, saved = decode(fragments[1].data, type=tuple[str, runs.Gather])
+    with pytest.raises(Invalid, match="journal"):
+        check_fragment(replace(fragments[1], data=encode((name, replace(saved, **change)))))
 
 
 def test_timeline__replaces_the_journal__and_is_no_task():

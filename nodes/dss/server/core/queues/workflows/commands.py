@@ -4,7 +4,7 @@ from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
-from dss.base.journals import StepName
+from dss.base.journals import TIME_MS_MAX, Count, StepName
 from dss.base.levels import WORKFLOWS_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, GATHER_CHILDREN_MAX
 from dss.server.core.queues.commands import (
@@ -71,9 +71,9 @@ class GatherChange(msgspec.Struct, frozen=True, omit_defaults=True):
 class Suspension(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Ends the lease without using an attempt, and makes the run wait."""
 
-    events: Counter
+    events: Count
     """The run's `events` as the worker has seen them. If there are more, the run does not wait."""
-    until_ms: Counter | None = None
+    until_ms: Annotated[int, msgspec.Meta(ge=0, le=TIME_MS_MAX)] | None = None
     """The Unix time at which the run resumes at the latest, in ms. Null for no deadline."""
     signals: bool = False
     """True if a signal resumes the run. The end of a gather and a cancellation always do."""

@@ -105,14 +105,14 @@ class Parents(Settlements):
         )
 
     def blocked_keys(self, sequence: int, run: Run) -> tuple[bytes, ...]:
-        """Return the keys of ordered queues that a run or one of its ancestors blocks."""
+        """Return the queues that a run and its ancestors occupy, and the keys that they block."""
         link = self.workflows.link_of(run.queue, run.key)
-        inherited = link.parent.blocked if link else ()
+        blocked = [*(link.parent.blocked if link else ()), runs.blocked_key(run.queue)]
         queue = self._queues.get(run.queue)
         record = queue.messages.get(sequence) if queue and queue.settings.ordered else None
-        if record is None or not record.key:
-            return inherited
-        return *inherited, runs.blocked_key(run.queue, record.key)
+        if record is not None and record.key:
+            blocked.append(runs.blocked_key(run.queue, record.key))
+        return tuple(dict.fromkeys(blocked))
 
     def _writable(self, sequence: int, run: Run) -> Run:
         """Return the result of `run_of` for writing."""
@@ -225,6 +225,7 @@ class Parents(Settlements):
             self.workflows.note_parts(sequence, change.name, len(gather.parts))
             content = PartContent(part.indexes, part.data, sorted({*part.indexes}.difference(new)))
             entry = self._add_entry(run, runs.PART, encode(content))
+            run.parts += 1
             gather.parts.append(Part(entry.sequence, part.partition, new[0]))
             self.effort += len(new)
 
@@ -273,6 +274,9 @@ class Parents(Settlements):
             return _too_large(f"{RUN_SIGNALS_MAX:,} signals")
         if run.size + command.entry.size > RUN_BYTES_MAX:
             return _TOO_MANY_BYTES
+        if not self._has_space(holder, run, command.entry.size):
+            text = f"the signal would exceed the max_bytes of queue {holder.name!r}: retry later"
+            return problem(429, "queue_full", text, retry_after_ms=1_000, resource="max_bytes")
         run = self._writable(command.sequence, run)
         run.signal_ids += command.id
         run.events += 1
@@ -280,6 +284,13 @@ class Parents(Settlements):
         if run.wakes == runs.AWAITS_SIGNALS:
             self._resume_run(command.sequence, run)
         return 200, Signalled(duplicate=False)
+
+    def _has_space(self, queue: Queue, run: Run, size: int) -> bool:
+        """Check a signal against `max_bytes`. A waiting run gets one, or it could never end."""
+        limit = queue.settings.max_bytes
+        if limit is None or (run.wakes == runs.AWAITS_SIGNALS and size <= limit):
+            return True
+        return queue.size + self.workflows.usages.of(queue.name).journals + size <= limit
 
     def _unended_row(self, queue: Queue, sequence: int) -> tuple[Queue, Record] | None:
         """Return a run's row and its holder. A failed run needs its signals after a redrive."""
@@ -299,7 +310,7 @@ class Parents(Settlements):
         run = workflows.edit_run(command.sequence)
         gather = run.gathers[name]
         was_done = gather.is_done
-        accepted = self._accept_outcomes(run, gather, list(map(_decode_page, command.pages)))
+        accepted = self._accept_outcomes(run, gather, command)
         for children in paged(accepted):
             self._add_entry(run, runs.OUTCOMES, encode(Outcomes(name, gather.round, children, 0)))
         if gather.fail_fast and any(runs.state_of(each) != runs.SUCCEEDED for each in accepted):
@@ -314,12 +325,13 @@ class Parents(Settlements):
         return 200, Reported(is_needed=not gather.has_succeeded)
 
     def _accept_outcomes(
-        self, run: Run, gather: Gather, pages: list[OutcomePage]
+        self, run: Run, gather: Gather, command: ReportChildren
     ) -> list[ChildOutcome]:
         """Store the states of the children that have none in this round, and return them."""
         accepted: list[ChildOutcome] = []
         size = run.size
-        for page in pages:
+        for page in map(_decode_page, command.pages):
+            is_current = (page.parent, page.round) == (command.sequence, gather.round)
             self.effort += len(page.children)
             for reported in page.children:
                 before = gather.states[reported.index]
@@ -327,7 +339,7 @@ class Parents(Settlements):
                     # A success needs no further round. But a worker may have read a finished one.
                     is_new = before <= runs.UNFINISHED and not gather.is_done
                 else:
-                    is_new = before == runs.UNFINISHED and page.round == gather.round
+                    is_new = before == runs.UNFINISHED and is_current
                 if not is_new:
                     continue
                 outcome = within_limit(reported, size)

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.base.errors import Invalid
-from dss.base.limits import RUN_BYTES_MAX
+from dss.base.limits import GATHER_CHILDREN_MAX, GATHER_QUEUES_MAX, RUN_BYTES_MAX
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.core.queues.commands import Fragment
 from dss.server.core.queues.partition import Partition
@@ -53,12 +53,25 @@ def check_fragment(fragment: Fragment) -> None:
     try:
         if fragment.type == HEAD:
             run = _decode_run(fragment.data)
-            if run.entries or run.size or run.gathers:
-                raise msgspec.ValidationError("its head has entries")
+            is_valid = len(run.key) == 16 and not (run.entries or run.gathers or run.ended_at_ms)
         elif fragment.type == GATHER:
-            _decode_gather(fragment.data)
-    except DECODE_ERRORS as error:
-        raise Invalid(f"a run's journal is not from `dss queue restore`: {error}") from None
+            is_valid = _is_consistent(_decode_gather(fragment.data)[1])
+        else:
+            is_valid = fragment.type != runs.PART
+    except DECODE_ERRORS:
+        is_valid = False
+    if not is_valid:
+        raise Invalid("a run's journal is not from `dss queue restore`")
+
+
+def _is_consistent(gather: Gather) -> bool:
+    states = gather.states
+    return (
+        0 < len(states) == len(gather.places) <= GATHER_CHILDREN_MAX
+        and max(gather.places) < max(1, len(gather.queues)) <= GATHER_QUEUES_MAX
+        and (gather.unsent, gather.unfinished) == (states.count(runs.UNSENT), 0)
+        and not (gather.parts or runs.UNFINISHED in states or max(states) > runs.CANCELLED)
+    )
 
 
 class RunRestores(Partition):

@@ -152,6 +152,8 @@ class Run(Journal, array_like=True, gc=False):
     """The digest of each signal's `dedup_id`."""
     gathers: dict[str, Gather] = {}
     children: int = 0
+    parts: int = 0
+    """The number of PART entries."""
     salt: bytes = b""
     """Makes the ids of the run's gathers unique. It is empty until the first one."""
     parent: tuple[str, bytes] | None = None
@@ -184,7 +186,7 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: Key
     gather: str
     blocked: tuple[bytes, ...]
-    """The `blocked_key` of each ancestor in an ordered queue."""
+    """The `blocked_key` of each ancestor's queue, and of its key if that queue is ordered."""
 
     @property
     def address(self) -> tuple[int, int]:
@@ -217,6 +219,8 @@ class Link(Journal, array_like=True, gc=False):
 
 class OutcomePage(msgspec.Struct, frozen=True, array_like=True):
     round: int
+    parent: int
+    """The parent's sequence number. A failure counts only for that message and round."""
     children: list[ChildOutcome]
 
 
@@ -231,8 +235,8 @@ def digest_of(size: int, *parts: bytes | str | int) -> bytes:
     return blake2b(msgspec.msgpack.encode(parts), digest_size=size).digest()
 
 
-def blocked_key(queue: str, key_hash: int) -> bytes:
-    """Identify a key of an ordered queue."""
+def blocked_key(queue: str, key_hash: int = 0) -> bytes:
+    """Identify a key of an ordered queue, or without `key_hash` a queue."""
     return digest_of(8, queue, key_hash)
 
 

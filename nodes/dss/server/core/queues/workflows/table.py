@@ -17,6 +17,10 @@ encode: Final = msgspec.msgpack.Encoder().encode
 class Usage(msgspec.Struct, gc=False):
     memory: int = 0
     disk: int = 0
+    journals: int = 0
+    """The part of `disk` that counts towards `max_bytes`. Links do not, because their results could
+    hold back the other children of their gather.
+    """
 
 
 class Usages:
@@ -29,11 +33,14 @@ class Usages:
     def of(self, queue: str) -> Usage:
         return self.queues.get(queue) or Usage()
 
-    def add(self, queue: str, memory: int, disk: int) -> None:
+    def count(self, item: Journal, memory: int, sign: int) -> None:
+        queue = item.queue
         own = self.queues.get(queue) or self.queues.setdefault(queue, Usage())
         for usage in (self.total, own):
-            usage.memory += memory
-            usage.disk += disk
+            usage.memory += sign * memory
+            usage.disk += sign * item.size
+            if isinstance(item, Run):
+                usage.journals += sign * item.size
         if not own.memory:
             del self.queues[queue]
 
@@ -72,7 +79,7 @@ class Table[Key: (int, bytes), Item: (Run, Link)]:
             return self._edited[key]
         stored = self.items[key]
         item = self.decode(stored) if isinstance(stored, bytes) else stored
-        self._usages.add(item.queue, -_memory(stored), -item.size)
+        self._usages.count(item, _memory(stored), -1)
         self.add(key, item)
         return item
 
@@ -91,7 +98,7 @@ class Table[Key: (int, bytes), Item: (Run, Link)]:
             if _memory(item) <= PACKED_BYTES_MAX:
                 # The copy frees the encoder's spare capacity.
                 stored = self.items[key] = bytes(memoryview(encode(item)))
-            self._usages.add(item.queue, _memory(stored), item.size)
+            self._usages.count(item, _memory(stored), 1)
         self._edited.clear()
 
     def recount(self) -> Usage:
@@ -109,6 +116,6 @@ def _memory(item: Journal | bytes) -> int:
     memory = sizes.RUN_BYTES + 2 * len(item.entries)
     if isinstance(item, Run):
         gathers = len(item.gathers) * sizes.GATHER_BYTES + 2 * item.children
-        return memory + gathers + len(item.signal_ids)
+        return memory + gathers + item.parts * sizes.PART_BYTES + len(item.signal_ids)
     assert isinstance(item, Link)
     return memory + 2 * len(item.states)

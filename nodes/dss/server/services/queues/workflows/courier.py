@@ -206,13 +206,13 @@ class Courier:
             if gather is None or not gather.unfinished or number >= len(gather.parts):
                 continue
             try:
-                await self._send_part(key, gather.parts[number])
+                await self._send_part(key, number, gather.parts[number])
                 number += 1
                 self._gathers.note_progress(key)
             finally:
                 self._next_part[key] = min(number, self._next_part.get(key, number))
 
-    async def _send_part(self, key: _GatherKey, part: Part) -> None:
+    async def _send_part(self, key: _GatherKey, number: int, part: Part) -> None:
         """Send or cancel the unfinished children of a part."""
         means, partitions = self._means, self._partitions
         [payload] = await read_entries(means.payloads, self._machine, (part.sequence,))
@@ -222,7 +222,7 @@ class Courier:
         if not await partitions.confirm_leadership(self._machine.partition):
             raise Unavailable("this node is no longer the partition's leader")
         self._check_unfrozen()
-        command = self._command_for(key, part, _decode_content(data_of(payload)), fence)
+        command = self._command_for(key, number, part, _decode_content(data_of(payload)), fence)
         if command is None:
             return
         entry = await self._target_of(command) if command.messages else None
@@ -250,12 +250,12 @@ class Courier:
             )
 
     def _command_for(
-        self, key: _GatherKey, part: Part, content: PartContent, fence: int
+        self, key: _GatherKey, number: int, part: Part, content: PartContent, fence: int
     ) -> SendChildren | None:
         """Return None if the part has no unfinished child, or belongs to an earlier round."""
         sequence, name = key
         run = self._store.runs.get(sequence)
-        if run is None or part not in (gather := run.gathers[name]).parts:
+        if run is None or (gather := run.gathers[name]).parts[number : number + 1] != [part]:
             return None
         gather_id, skipped = run.gather_id(name), set(content.skipped)
         children = [
@@ -296,8 +296,11 @@ class Courier:
 
     async def _admit(self, entry: QueueEntry, command: SendChildren) -> None:
         self._means.before_send(entry)
-        # Parents may fill their own queue, and can leave it only through their children.
-        if has_limits(entry.settings) and entry.name != command.parent.queue:
+        # Waiting runs may fill their queue, and can leave it only through their descendants.
+        if (
+            has_limits(entry.settings)
+            and runs.blocked_key(entry.name) not in command.parent.blocked
+        ):
             await self._means.limits.check(entry, command.messages)
 
     # --- reporting outcomes --------------------------------------------------------------

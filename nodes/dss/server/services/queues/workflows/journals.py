@@ -8,11 +8,11 @@ from itertools import islice
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from dss.base.errors import DssError, Invalid, NotFound, RemoteError, TooLarge, Unavailable
 from dss.base.journals import RECORD_BYTES_MAX, JournalPage, Signal, Step
-from dss.base.limits import MIB, QUEUE_LENGTH_MAX
+from dss.base.limits import MIB
 from dss.base.task_states import TaskState
 from dss.server.core.machine import Result
 from dss.server.core.queues.commands import Delivery
@@ -33,7 +33,6 @@ from dss.server.services.queues.payloads import PayloadLoader
 from dss.server.services.queues.registry import Registry
 from dss.server.services.queues.replicas.leader_reads import read_on_leader
 from dss.server.services.queues.replicas.partitions import Partitions
-from dss.server.services.queues.send.queue_limits import QueueLimits
 from dss.server.services.queues.tasks.situations import Situations
 from dss.server.services.queues.workflows.entries import decoded, new_entry, read_entries
 from dss.server.services.queues.workflows.parts import Child, parts_of
@@ -66,7 +65,6 @@ class Journals:
         partitions: Partitions,
         registry: Registry,
         payloads: PayloadLoader,
-        limits: QueueLimits,
         situations: Situations,
         timelines: Timelines,
     ) -> None:
@@ -74,7 +72,6 @@ class Journals:
         self._partitions = partitions
         self._registry = registry
         self._payloads = payloads
-        self._limits = limits
         self._situations = situations
         self._timelines = timelines
 
@@ -153,10 +150,8 @@ class Journals:
             )
         return await self._partitions.submit(partition, command)
 
-    async def parts(
-        self, queue: str, children: Sequence[Child], parent_key: str | None
-    ) -> tuple[NewPart, ...]:
-        """Route children of a run in `queue`. Raise NotFound, naming it, for a missing queue."""
+    async def parts(self, children: Sequence[Child], parent_key: str | None) -> tuple[NewPart, ...]:
+        """Route the children of a gather. Raise NotFound, naming it, for a missing queue."""
         by_queue = defaultdict[str, list[Child]](list)
         for child in children:
             by_queue[child.queue].append(child)
@@ -168,12 +163,6 @@ class Journals:
                 error.extra["queue"] = name
                 raise
             parts += parts_of(self._partitions, entry, own, parent_key)
-        home = await self._registry.get(queue)
-        if children and home.settings.max_bytes is not None:
-            # The journal stores the children, and the courier does not check the run's own queue.
-            settings = replace(home.settings, max_length=QUEUE_LENGTH_MAX)
-            messages = [child.message for child in children]
-            await self._limits.check(replace(home, settings=settings), messages)
         return tuple(parts)
 
     async def signal(
