@@ -63,8 +63,13 @@ class RunExecutor:
         if attempt.is_left_running:
             execution.suspend_at_once()
             return verdict
-        await execution.flush()
-        return await self._verdict_of(execution, verdict)
+        try:
+            await execution.flush()
+            return await self._verdict_of(execution, verdict)
+        finally:
+            # A library's background task may have inherited a context with the execution.
+            execution.journal.drop_values()
+            execution.ended = None
 
     async def _verdict_of(self, execution: Execution, verdict: Verdict) -> Verdict:
         """Correct the verdict that an ordinary task would have."""

@@ -77,6 +77,11 @@ class Journal:
         self._signals: dict[int, Signal] = {}
         self._unconsumed: defaultdict[str, dict[int, Signal]] = defaultdict(dict)
 
+    def drop_values(self) -> None:
+        """Free the memory of the entries, because the execution has ended."""
+        for index in (self.steps, self.children, self._signals, self._unconsumed):
+            index.clear()
+
     def next_signal(self, name: str) -> Signal | None:
         """Return the oldest signal with this name that no step has consumed."""
         return next(iter(self._unconsumed[name].values()), None)
