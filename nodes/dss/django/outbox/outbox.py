@@ -17,9 +17,11 @@ from dss.client.worker.outbox.base import KEEP_S, UNCOMMITTED, OutboxBase, check
 from dss.client.worker.outbox.database import Database, Response, Rows, location_of
 from dss.client.worker.outbox.notifications import NOTIFY
 from dss.client.worker.outbox.rows import NewRow, Row
+from dss.client.worker.outbox.signal_rows import is_signal
 from dss.client.worker.outbox.table import ANY_PENDING, ROW_BY_ID
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
+from dss.client.worker.workflows.workflow import WorkflowBase
 
 APP: Final = "dss.django.outbox"
 TABLE: Final = "dss_outbox"
@@ -113,6 +115,26 @@ class Outbox(OutboxBase):
         self._insert(rows)
         return [row.id for row in rows]
 
+    def signal(
+        self,
+        workflow: WorkflowBase[..., Any],
+        run_id: str,
+        name: str,
+        value: Any = None,
+        *,
+        dedup_id: str | None = None,
+    ) -> str:
+        """Write a `Workflow.signal` in the current transaction, and return the id of its row.
+
+        The run may still be in the outbox.
+
+        Raises:
+            Invalid: as for `send`. Nothing has been written.
+        """
+        row = self._signal_row(workflow, run_id, name, value, dedup_id)
+        self._insert([row])
+        return row.id
+
     def _insert(self, rows: Sequence[NewRow]) -> None:
         database, wrapper = self._database(), connections[self._alias]
         # After a failure, the caller's transaction must not commit without its task.
@@ -169,9 +191,10 @@ class Outbox(OutboxBase):
         )
 
     def _visible_row(self, row_id: str) -> Row | None:
-        """Return a row as this thread sees it, also if it is uncommitted."""
+        """Return a task's row as this thread sees it, also if it is uncommitted."""
         found = self._execute(self._database(), ROW_BY_ID, [row_id], self._execute_here)
-        return Row.of(found[0]) if found else None
+        row = Row.of(found[0]) if found else None
+        return None if row is None or is_signal(row) else row
 
     def _check_committed(self) -> None:
         wrapper = connections[self._alias]
