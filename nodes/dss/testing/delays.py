@@ -125,9 +125,9 @@ async def count_chosen_delays(queue: Queue) -> int:
     return sum([not _has_backoff(item) async for item in delayed_items(queue)])
 
 
-async def delayed_items(queue: Queue) -> AsyncIterator[Mapping[str, Any]]:
-    """Yield the delayed messages of a queue, as `peek` describes them."""
-    args: dict[str, Any] = {"state": "delayed", "limit": LIST_ITEMS_MAX, "body_bytes_max": 0}
+async def delayed_items(queue: Queue, state: str = "delayed") -> AsyncIterator[Mapping[str, Any]]:
+    """Yield the messages of a queue that wait in a state, as `peek` describes them."""
+    args: dict[str, Any] = {"state": state, "limit": LIST_ITEMS_MAX, "body_bytes_max": 0}
     while True:
         page = await requests_of(queue).call("peek", args)
         for item in page["items"]:
