@@ -74,6 +74,21 @@ def test_loop_of_short_waits__does_not_replay_once_per_wait(lab, monkeypatch, wa
     assert flow.status(run_id).steps[-1].name == "long"
 
 
+def test_children_in_a_paused_queue__leave_the_worker_empty(lab):
+    @lab.task(queue="pages")
+    def page() -> int:
+        return 1
+
+    @lab.workflow
+    async def flow(run) -> int:
+        return await run.child("page", page.prepare())
+
+    lab.client.queue("pages").create(paused=True)
+    run_id = flow.send()
+    lab.drain(delayed=False, timeout=20)
+    assert flow.status(run_id).steps[0].children.unfinished == 1
+
+
 def test_first_failure__cancels_the_others__and_a_redrive_sends_only_those(lab):
     @lab.task
     def work(number: int) -> int:
@@ -407,19 +422,3 @@ def test_interrupted_upload__continues__unless_the_calls_have_changed(lab, is_ch
         assert "the calls have changed" in flow.status(run_id).error
     else:
         assert (flow.result(run_id), uploads) == ([0, 1, 2, 3, 4], [[0, 1], [2, 3], [2, 3], [4]])
-
-
-def test_run_until_empty__without_delays__leaves_the_children_in_a_paused_queue(lab):
-    lab.client.queue("pages").create()
-    lab.client.queue("pages").pause()
-
-    @lab.task(queue="pages")
-    def page(): ...
-
-    @lab.workflow
-    async def flow(run):
-        await run.gather("pages", [page.prepare()] * 3)
-
-    flow.send()
-    lab.drain(delayed=False)
-    assert lab.client.queue("pages").stats()["ready"] == 3
