@@ -83,7 +83,7 @@ class ChildOutcome(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Outcomes(msgspec.Struct, frozen=True, tag_field="entry", tag="outcomes"):
-    """The ends of some children. A child has at most one in each round, and none after a success."""
+    """The ends of some children. A child has at most one per round, and none after a success."""
 
     gather: str
     """The name of the gather."""

@@ -12,10 +12,10 @@ from uuid import uuid4
 import pytest
 from outbox_lab import DRIVERS, Abort, SqlAlchemySender, create_tables, query, running
 
+from dss.base.backoff import Backoff
 from dss.client import Conflict, Unavailable, Worker, connect
 from dss.client.queues.requests import QueueRequests
-from dss.client.worker.outbox import signal_forwarding, table
-from dss.client.worker.outbox.relay import Relay
+from dss.client.worker.outbox import reader, relay, signal_forwarding, table
 from dss.client.worker.outbox.rows import new_id
 from dss.testing import run_until_empty
 from helpers.processes.dss_up import environment
@@ -64,11 +64,11 @@ class Site:
             return await self.sender.signal(session, workflow, run_id, "vote", value, **options)
 
     async def drain(self):
-        relay = Relay(self.sender.outbox, self.client)
+        own = relay.Relay(self.sender.outbox, self.client)
         try:
-            return await relay.drain()
+            return await own.drain()
         finally:
-            await relay.close()
+            await own.close()
 
     def row(self, row_id):
         return query(self.url, "SELECT state, error FROM dss_outbox WHERE id = :id", id=row_id)[0]
@@ -193,7 +193,7 @@ def test_queue_is_full_of_waiting_runs__their_signals_pass_its_pending_rows(play
     play(scenario)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("seed", "driver"), [*enumerate(DRIVERS)])
 def test_requests_fail_at_random__each_run_gets_its_signals_once_and_in_order(
     play, monkeypatch, seed
 ):
@@ -208,7 +208,10 @@ def test_requests_fail_at_random__each_run_gets_its_signals_once_and_in_order(
 
     monkeypatch.setattr(QueueRequests, "call", failing)
     monkeypatch.setattr(table, "DEFER_MS", 100)
-    monkeypatch.setattr(table, "BATCH_ROWS", 7)
+    # The blocked run's signals fill more than a batch, and are parked during each backoff.
+    monkeypatch.setattr(table, "BATCH_ROWS", 5)
+    monkeypatch.setattr(reader, "BATCH_ROWS", 5)
+    monkeypatch.setattr(relay, "FAILURE_BACKOFF", Backoff(0.2, 0.2))
 
     async def scenario(site):
         run_ids = [await site.sender.commit(site.collect, 8) for _ in range(6)]

@@ -9,6 +9,9 @@ Several relays may read the table. These rules keep the order of a queue's rows:
 
 * Rows are parked in their order, and never unparked.
 * A row that is not parked is sent only if its queue has no parked rows *after* the row was read.
+
+Only the signals of one run have an order, which `signal_forwarding.py` keeps. A queue's parked
+signals are read in a cycle, so that those for an unavailable partition do not block the others.
 """
 
 from collections.abc import Collection, Iterable
@@ -17,6 +20,7 @@ from typing import Final
 
 from dss.client.clock import clock_s
 from dss.client.worker.outbox.rows import Row
+from dss.client.worker.outbox.signal_rows import is_signal
 from dss.client.worker.outbox.table import BATCH_ROWS, Table
 
 QUEUES_MAX: Final = 30_000
@@ -46,6 +50,8 @@ class Reader:
         self._table = table
         self._parked: dict[str, None] = {}
         """The queues that may have parked rows, in the order in which they are read."""
+        self._after_seq: dict[str, int] = {}
+        """Where the next read of a queue's parked signals continues."""
         self._must_park = False
         self._is_parked_next = False
         self._discover_at_s = 0.0
@@ -91,11 +97,19 @@ class Reader:
         rows: list[Row] = []
         ready = (queue for queue in self._parked if queue not in excluded)
         for queue in list(islice(ready, READ_QUEUES_MAX)):
-            head = await self._table.first_parked(queue)
+            after_seq = self._after_seq.pop(queue, 0)
+            head = await self._table.first_parked(queue, after_seq)
             del self._parked[queue]
-            if head:
+            if head or after_seq:
                 self._parked[queue] = None  # The other queues come first next time.
-            rows += await self._table.load(head)
+            batch = await self._table.load(head)
+            if (
+                batch
+                and is_signal(batch[0])
+                and (len(head) == BATCH_ROWS or len(batch) < len(head))
+            ):
+                self._after_seq[queue] = batch[-1].seq
+            rows += batch
             if clock_s() >= self.selected_s + READ_QUEUES_S:
                 break
         return rows

@@ -154,18 +154,21 @@ class Table:
         return {row.id: row for row in map(Row.of, await self._select(sql, *row_ids))}
 
     async def first_deferred(self, signals: Sequence[Row]) -> dict[str, int]:
-        """Map the runs of these signals to the `seq` of their first other deferred signal."""
+        """Map the runs of one queue's signals to the `seq` of their first other one that waits."""
         marks = _marks(len(signals))
         is_other = _unindexed(f"error IS NULL AND message_id IN ({marks}) AND seq NOT IN ({marks})")
-        found = await self._select(
+        sql = (
             f"SELECT message_id, MIN(seq) FROM {TABLE} WHERE {_IS_PENDING} "
-            f"AND due_ms BETWEEN 1 AND ? AND {is_other} GROUP BY message_id",
-            # Another relay may have deferred a signal, by a clock that is ahead.
-            now_ms() + 5 * DEFER_MS,
-            *[row.message_id for row in signals],
-            *[row.seq for row in signals],
+            f"AND due_ms BETWEEN ? AND ? AND {is_other} GROUP BY message_id"
         )
-        return {str(run_id): int(seq) for run_id, seq in found}
+        others = [*[row.message_id for row in signals], *[row.seq for row in signals]]
+        # Another relay may have deferred a signal, by a clock that is ahead. A deferred signal may
+        # be parked at any moment, so the parked ones are read second.
+        first: dict[str, int] = {}
+        for due_range in ((1, now_ms() + 5 * DEFER_MS), _parked_range(signals[0].queue)):
+            for run_id, seq in await self._select(sql, *due_range, *others):
+                first[run_id] = min(first.get(run_id) or seq, seq)
+        return first
 
     async def first_due(self) -> list[Candidate]:
         """Return the first rows that are due. Parked rows come first."""
@@ -174,13 +177,18 @@ class Table:
     async def first_unparked(self) -> list[Candidate]:
         return await self._first(0, now_ms())
 
-    async def first_parked(self, queue: str) -> list[Candidate]:
-        return await self._first(*_parked_range(queue))
+    async def first_parked(self, queue: str, after_seq: int = 0) -> list[Candidate]:
+        return await self._first(*_parked_range(queue), after_seq)
 
-    async def _first(self, low_ms: int, high_ms: int) -> list[Candidate]:
+    async def _first(self, low_ms: int, high_ms: int, after_seq: int = 0) -> list[Candidate]:
+        selection = _IN_RANGE
+        if after_seq:
+            selection = selection.replace(
+                "ORDER", f"AND {_unindexed(f'seq > {after_seq:d}')} ORDER"
+            )
         found = await self._select(
             f"SELECT {_COLUMNS}, CASE WHEN LENGTH(message) <= {_SMALL_BYTES} THEN message END, "
-            f"LENGTH(message), due_ms {_IN_RANGE} LIMIT {BATCH_ROWS}",
+            f"LENGTH(message), due_ms {selection} LIMIT {BATCH_ROWS}",
             low_ms, high_ms,
         )  # fmt: skip
         return [Candidate(Row.of(values), size or 0, due_ms < 0) for *values, size, due_ms in found]
