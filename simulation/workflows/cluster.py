@@ -26,7 +26,7 @@ from simulation.world import World
 PARTITIONS: Final = 3
 EPOCH_MS: Final = 1_800_000_000_000
 TIMEOUT_MS: Final = 200.0
-_QUEUES: Final = {
+_QUEUES: Final[dict[str, tuple[tuple[int, ...], dict[str, Any]]]] = {
     "roots": ((0,), {}),
     "wide": ((0, 1, 2), {}),
     "fair": ((1,), {"fair": True}),
@@ -159,7 +159,7 @@ class Cluster:
         version = self.log_ms + len(self.queues)
         entry = QueueEntry(
             name, version, version, msgspec.structs.replace(settings, **options), layout
-        )  # type: ignore[arg-type]
+        )
         self.queues[name] = entry
         for log in self.logs:
             log.apply([configure(entry, None)])
@@ -177,7 +177,7 @@ class Cluster:
             self.later(self.delay_ms(), lambda: log.propose(command, future))
         else:
             unknown = Indeterminate.status, Indeterminate("no response").body()
-            self.later(TIMEOUT_MS, lambda: future.done() or future.set_result(unknown))
+            self.later(TIMEOUT_MS, lambda: None if future.done() else future.set_result(unknown))
         if 0.02 <= chance < 0.12:
             delay_ms = self.rng.choice([1.0, 100.0, 1_500.0]) * self.rng.random()
             self.later(delay_ms, lambda: log.propose(command, None))

@@ -222,7 +222,7 @@ class Execution:
 
     async def _gather(self, action: Action) -> list[Any]:
         name, note = action.name, self._step("failure")
-        failed_at = json.loads(note.value or "") if note else ["", 0, 0]
+        failed_at: list[Any] = json.loads(note.value or "") if note else ["", 0, 0]
         state = self._gathers.get(name)
         is_redriven = (
             state and failed_at[:2] == [name, state.round] and failed_at[2] < self._state.redrives

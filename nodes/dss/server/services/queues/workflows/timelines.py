@@ -216,7 +216,7 @@ class _Views:
         # A wait that has lost a race is recorded again, and leaves its signal to another one.
         if (number := self._consumed.pop(item.name, None)) is not None:
             self.items[number] = self.signals[number]
-        if item.signal is not None and self.items.pop(item.signal, None):
+        if item.signal is not None and self.items.pop(item.signal, None) is not None:
             self._consumed[item.name] = item.signal
         view = StepView(item.name, item.type, item.state, item.at_ms - item.duration_ms)
         earlier = self.items.get(item.name)
