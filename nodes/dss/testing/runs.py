@@ -84,13 +84,7 @@ class RunMonitor:
         for name, counts in stats.items():
             earlier = len(self.suspended)
             held_back += await self._find_suspended(client, name)
-            if not has_delays:  # No message can run, so a pause or a delay holds these back.
-                for state in ("ready", "behind"):
-                    items = delayed_items(client.queue(name), state)
-                    held_back += sum(
-                        [PARENT_HEADER in one.get("headers", ()) async for one in items]
-                    )
-            elif suspended := len(self.suspended) - earlier:
+            if has_delays and (suspended := len(self.suspended) - earlier):
                 # A difference shows that the queue has changed since its counts were read.
                 counts["delayed"] = abs(counts["delayed"] - suspended)
                 held_back += counts["behind"]

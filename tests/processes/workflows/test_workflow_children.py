@@ -422,19 +422,3 @@ def test_interrupted_upload__continues__unless_the_calls_have_changed(lab, is_ch
         assert "the calls have changed" in flow.status(run_id).error
     else:
         assert (flow.result(run_id), uploads) == ([0, 1, 2, 3, 4], [[0, 1], [2, 3], [2, 3], [4]])
-
-
-def test_run_until_empty__without_delays__leaves_the_children_in_a_paused_queue(lab):
-    lab.client.queue("pages").create()
-    lab.client.queue("pages").pause()
-
-    @lab.task(queue="pages")
-    def page(): ...
-
-    @lab.workflow
-    async def flow(run):
-        await run.gather("pages", [page.prepare()] * 3)
-
-    flow.send()
-    lab.drain(delayed=False)
-    assert lab.client.queue("pages").stats()["ready"] == 3
