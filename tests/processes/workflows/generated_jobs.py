@@ -31,6 +31,7 @@ class Line(NamedTuple):
     pid: int
     details: list[str]
     at_s: float
+    """The Unix time, to find the event in the logs of the nodes."""
 
 
 @contextmanager
@@ -120,7 +121,7 @@ class Jobs(ExitStack):
 
     def _send_signals(self) -> None:
         for run_id, name in self._awaited - self._signalled:
-            owner = next(op for op in self.program.walk() if op.kind == "run" and _has(op, name))
+            owner = next(op for op in self.program.walk() if op.kind == "run" and op.owns(name))
             for queue in [owner.queue] if owner.queue else self.root_queues:
                 # After a restore, the run may have ended, or may not have been sent yet.
                 with suppress(Conflict, NotFound):
@@ -154,10 +155,11 @@ class Jobs(ExitStack):
         self.open_traps()
         self.serve_until("all runs have ended", lambda: all(map(self._is_empty, self.root_queues)))
         self.read_log()
-        wanted = [expected(self.program, number) for number in range(len(self.names))]
         for queue in self.root_queues:
             flow = self.flow.with_options(queue=queue)
-            assert [flow.result(self.run_ids[job], wait=10) for job in self.names] == wanted
+            for number, job in enumerate(self.names):
+                result = flow.result(self.run_ids[job], wait=10)
+                assert result == expected(self.program, number), f"the result of {job!r} is wrong"
 
     def _is_empty(self, queue: str) -> bool:
         stats = self.client.queue(queue).stats()
@@ -187,21 +189,16 @@ class Jobs(ExitStack):
         return {operation: found for operation, found in details.items() if len(found) > 1}
 
     def assert_steps_recorded_once(self) -> None:
-        assert self.repeated_steps() == []
-        assert self.ambiguous("recorded") == {}
+        assert not (repeated := self.repeated_steps()), repeated
+        assert not (outcomes := self.ambiguous("recorded")), outcomes
 
     def assert_children_sent_once(self) -> None:
-        assert self.ambiguous("delivered") == {}
+        assert not (messages := self.ambiguous("delivered")), messages
         children = sum(bool(op.queue) for op in self.program.walk())
         sent = sum(self.client.queue(name).stats()["sent"] for name in QUEUES)
-        assert sent == len(self.names) * (1 + children)
+        assert sent == len(self.names) * (1 + children), f"{sent} messages were sent"
 
     def partition_of(self, queue: str) -> int:
         name = next((op.name for op in self.program.walk() if op.queue == queue), "root")
         line = next(line for line in self.lines if (line.event, line.name) == ("delivered", name))
         return int(line.details[0].partition("-")[0])
-
-
-def _has(run, name: str) -> bool:
-    """Return True if the operation is one of this run, and not of a descendant."""
-    return any(part.name == name or (not part.queue and _has(part, name)) for part in run.parts)

@@ -32,6 +32,10 @@ class Op(NamedTuple):
         for part in self.parts:
             yield from part.walk()
 
+    def owns(self, name: str) -> bool:
+        """Return True if the operation is one of this run, and not of a descendant."""
+        return any(part.name == name or (not part.queue and part.owns(name)) for part in self.parts)
+
 
 def generate(seed: int) -> Op:
     """Return a program that has every kind of operation."""

@@ -135,7 +135,8 @@ def test_deleted_queues_are_restored__their_runs_continue(jobs, queues):
     jobs.return_to(length)
     jobs.start_worker()
     jobs.finish()
-    assert jobs.repeated_steps() == []
+    # An unfinished child may be sent again, and then starts with an empty journal.
+    assert [line for line in jobs.repeated_steps() if jobs.program.owns(line.name)] == []
 
 
 def test_queue_is_restored_under_another_name__the_copies_and_the_originals_finish(jobs):
