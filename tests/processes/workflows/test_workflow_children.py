@@ -8,6 +8,7 @@ import pytest
 from workflow_lab import HOUR, QUEUE
 
 from dss.client import Invalid, RunCancelled, TaskFailed, report_progress
+from dss.client.errors import error_of
 from dss.client.queues.requests import QueueRequests
 from dss.client.worker.workflows import gathers, scheduler
 
@@ -109,6 +110,32 @@ def test_queue_full_of_waiting_runs__still_gets_their_descendants(lab, limit):
     run_ids = [top.send(), top.send()]
     lab.drain()
     assert [top.result(run_id) for run_id in run_ids] == [10, 10]
+
+
+def test_full_node__takes_the_slot_from_a_gather_until_other_tasks_have_run(lab, monkeypatch):
+    call = QueueRequests.call
+    lab.deploy(concurrency=1)
+
+    async def full_until_drained(self, op, args, *more):
+        if "gather" in args and "drained" not in lab.log:
+            raise error_of(429, {"code": "queue_full", "message": "the node is full"})
+        return await call(self, op, args, *more)
+
+    monkeypatch.setattr(QueueRequests, "call", full_until_drained)
+    monkeypatch.setattr(gathers, "FULL_NODE_DELAY_S", 0.05)
+
+    @lab.task
+    def note(text: str) -> str:
+        return lab.note(text)
+
+    @lab.workflow(retries=0)
+    async def flow(run) -> str:
+        return await run.child("child", note.prepare("child"))
+
+    run_id = flow.send()
+    note.send("drained")
+    lab.drain(timeout=20)
+    assert flow.result(run_id) == "child"
 
 
 def test_first_failure__cancels_the_others__and_a_redrive_sends_only_those(lab):

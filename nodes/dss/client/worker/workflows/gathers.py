@@ -17,6 +17,7 @@ from dss.base.task_ids import ID_HEADER
 from dss.base.task_states import TaskState
 from dss.client.queues.leases import retry_during_outage
 from dss.client.queues.settings import create_queue
+from dss.client.queues.snooze import Snooze
 from dss.client.worker.errors import TaskFailed
 from dss.client.worker.lookups import gone_reason
 from dss.client.worker.prepared_calls import PreparedCall, may_merge, task_message
@@ -31,6 +32,7 @@ from dss.client.worker.workflows.steps import SLOW_TEXT_CHARS
 
 CALLS_PER_ITERATION: Final = 500
 """How many children are prepared or decoded before the event loop does other work."""
+FULL_NODE_DELAY_S: Final = 5.0
 _CHILD_BYTES: Final = 128
 """An upper bound for the framing of a child."""
 _ADVICE: Final = "gather takes a list of calls, such as [task.prepare(1), task.prepare(2)]"
@@ -226,7 +228,11 @@ class Gather(Operation):
                     f"gather {self.name!r} needs queue.send on {', '.join(tasks):.200}, and for "
                     f"the results queue.receive, or cache.read on dss/results/QUEUE/: {response}"
                 )
-            self._execution.fail(response)
+            if isinstance(response, DssError) and response.code == "queue_full":
+                # Earlier children free the space, and may need this slot to do so.
+                self._execution.fail_attempt(Snooze(FULL_NODE_DELAY_S))
+            else:
+                self._execution.fail(response)
             await self._halt()
 
     # --- cancelling ---------------------------------------------------------------------------
@@ -270,7 +276,7 @@ class Gather(Operation):
         elif child.state == TaskState.FAILED:
             error = problem = child.error or "its reason is unknown"
         elif not problem:
-            problem = gone_reason({"state": child.state})
+            problem = child.error or gone_reason({"state": child.state})
         task_id = child and child.id
         subject = f"its child {index}, task {self._calls[index].task.name!r}, id {task_id},"
         message = f"step {self.name!r} failed, because {subject} failed: {problem}"

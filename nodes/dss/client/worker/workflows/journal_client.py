@@ -209,6 +209,8 @@ class JournalClient:
             try:
                 return await queue.call(op, args)
             except (Indeterminate, *RETRYABLE) as error:
+                if error.code == "queue_full" and args.get("gather", {}).get("children"):
+                    raise
                 text = "%s of queue %r is waiting for its nodes: %s"
                 log_task(
                     _log, logging.WARNING, label_of(queue.name, message), text, queue.name, error

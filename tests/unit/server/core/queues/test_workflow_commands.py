@@ -7,7 +7,6 @@ from msgspec.structs import replace
 from task_bench import CELERY, DAY_MS, TaskBench, task
 
 from dss.base.errors import Invalid
-from dss.base.journals import ChildOutcome
 from dss.base.levels import WORKFLOWS_LEVEL
 from dss.base.limits import MIB
 from dss.base.task_ids import new_task_id, task_key
@@ -200,14 +199,14 @@ def test_results_in_a_link__do_not_count_towards_the_size_of_the_childrens_queue
     assert bench.machine.size("jobs") == 0 < bench.machine.disk_of("jobs")
 
 
-def test_failure_for_an_earlier_message_of_a_restored_run__does_not_count():
-    bench, delivery = started()
-    record(bench, delivery, 0, gather=gather(1, 0))
-    gather_id = bench.machine.workflows.runs.get(delivery[0]).gather_id("pages")
-    for parent, is_done in [(delivery[0] - 1, False), (delivery[0], True)]:
-        page = encode(runs.OutcomePage(0, parent, [ChildOutcome(0, "a", "cancelled")]))
-        bench.do(w.ReportChildren(delivery[0], "pages", gather_id, (page,)))
-        assert bench.machine.workflows.runs.get(delivery[0]).gathers["pages"].is_done == is_done
+def test_restored_copy_of_a_run__gets_its_children_only_after_the_link_of_the_original():
+    bench = TaskBench()
+    send_children(bench, 0)
+    copy = {"parent": replace(PARENT, sequence=8), "may_exist": True}
+    assert code_of(send_children(bench, 0, **copy)) == "link_in_use"
+    bench.do(w.CloseLink(GATHER_ID, PARENT))
+    assert send_children(bench, 0, 1, fence=1, **copy)[0] == 200
+    assert bench.stats()["ready"] == bench.machine.workflows.links.get(GATHER_ID).unfinished == 2
 
 
 @pytest.mark.parametrize("change", [{"places": bytearray()}, {"unsent": 7}, {"unfinished": 1}])

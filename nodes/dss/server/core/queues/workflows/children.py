@@ -33,6 +33,11 @@ class Children(Sends, DeadLetters, Cancellations):
             queue = None
         if queue is None and command.end_as is None:
             return self._wrong_incarnation(command)
+        known = workflows.links.get(gather_id)
+        if known is not None and known.parent.address != command.parent.address:
+            # `dss queue restore` has copied the run. The original's children may be ending.
+            workflows.note_link(gather_id, is_urgent=True)
+            return problem(409, "link_in_use", "the run's original still has these children")
         link = self._link_for(command)
         if command.round < link.round:
             return 200, Cancelled()
@@ -69,11 +74,9 @@ class Children(Sends, DeadLetters, Cancellations):
             )  # fmt: skip
             workflows.add_link(command.gather_id, new)
         link = workflows.edit_link(command.gather_id)
-        # `dss queue restore` gives a run another message.
-        has_moved = link.parent.address != command.parent.address
-        if has_moved or command.round > link.round:
+        if command.round > link.round:
             self._store_outcomes()  # They belong to the earlier round.
-            link.parent, link.round, link.unfinished = command.parent, command.round, 0
+            link.round, link.unfinished = command.round, 0
             link.states = link.states.translate(runs.KEEP_SUCCESSES)
             workflows.note_link(command.gather_id, is_urgent=True)
         return link

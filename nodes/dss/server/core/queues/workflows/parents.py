@@ -331,7 +331,6 @@ class Parents(Settlements):
         accepted: list[ChildOutcome] = []
         size = run.size
         for page in map(_decode_page, command.pages):
-            is_current = (page.parent, page.round) == (command.sequence, gather.round)
             self.effort += len(page.children)
             for reported in page.children:
                 before = gather.states[reported.index]
@@ -339,7 +338,7 @@ class Parents(Settlements):
                     # A success needs no further round. But a worker may have read a finished one.
                     is_new = before <= runs.UNFINISHED and not gather.is_done
                 else:
-                    is_new = before == runs.UNFINISHED and is_current
+                    is_new = before == runs.UNFINISHED and page.round == gather.round
                 if not is_new:
                     continue
                 outcome = within_limit(reported, size)

@@ -219,8 +219,6 @@ class Link(Journal, array_like=True, gc=False):
 
 class OutcomePage(msgspec.Struct, frozen=True, array_like=True):
     round: int
-    parent: int
-    """The parent's sequence number. A failure counts only for that message and round."""
     children: list[ChildOutcome]
 
 

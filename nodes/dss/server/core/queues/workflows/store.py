@@ -242,7 +242,7 @@ class WorkflowStore:
         for gather_id in sorted(outcomes):
             link = self.edit_link(gather_id)
             for children in paged(outcomes[gather_id]):
-                yield link, encode(OutcomePage(link.round, link.parent.sequence, children))
+                yield link, encode(OutcomePage(link.round, children))
 
     def lowest_fence(self, gather_id: bytes) -> int:
         """Return the lowest fence that proves a command newer than any closure of this link."""
