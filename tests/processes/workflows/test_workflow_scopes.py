@@ -95,9 +95,7 @@ def test_child_outside_the_scope__nothing_is_sent_until_a_worker_has_the_right(
     run_id = flow.send()
     run_until_empty(worker, check=False)
     _, observed = application.worker_of("ops")
-    with pytest.raises(
-        TaskFailed, match=f"'{token}' does not allow {action}"
-    ):
+    with pytest.raises(TaskFailed, match=f"'{token}' does not allow {action}"):
         observed.result(run_id)
     assert (flow.status(run_id).attempts, application.sent()) == (1, [1, 0])
 
