@@ -29,6 +29,7 @@ NAME_CHARS_MAX: Final = 256
 type Framework = Literal["worker", "workflow", "django", "celery", "dramatiq"]
 WORKFLOW: Final = "workflow"
 """The framework of a run, which is a `Worker` task with a journal."""
+OWN_FRAMEWORKS: Final = ("worker", WORKFLOW)
 
 _OWN_ID: Final = re.compile("[0-9a-f]{32}")
 _KIND: Final = re.compile(

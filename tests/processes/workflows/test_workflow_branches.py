@@ -284,6 +284,57 @@ def test_cancellation__reaches_every_waiting_branch(lab):
     assert (sorted(lab.log), flow.status(run_id).state) == (["a", "b"], "cancelled")
 
 
+async def with_unread_results(*branches):
+    await asyncio.wait([asyncio.create_task(branch) for branch in branches])
+
+
+async def with_returned_exceptions(*branches):
+    await asyncio.gather(*branches, return_exceptions=True)
+
+
+@on_asyncio
+@pytest.mark.parametrize(
+    "join", [with_gather, with_task_group, with_unread_results, with_returned_exceptions]
+)
+def test_cancellation__of_other_branches__stops_the_steps_that_are_no_cleanup(lab, join):
+    @lab.workflow
+    async def flow(run):
+        try:
+            await join(run.sleep("period", HOUR), run.signal("stop"))
+            await run.step("charge", lab.note, "charge")
+        finally:
+            await asyncio.gather(run.sleep("grace", HOUR), run.step("refund", lab.note, "refund"))
+            await run.step("notify", lab.note, "notify")
+
+    run_id = flow.send()
+    lab.drain()
+    flow.cancel(run_id, wait=0)
+    lab.drain(timers=True)
+    assert (lab.log, flow.status(run_id).state) == (["refund", "notify"], "cancelled")
+
+
+@pytest.mark.parametrize("lab", ["blocking"], indirect=True)
+@pytest.mark.parametrize("reads_result", [False, True])
+def test_cancellation__of_another_thread__stops_the_steps_that_are_no_cleanup(lab, reads_result):
+    @lab.worker.workflow("threads", result_ttl=HOUR)
+    def flow(run):
+        try:
+            with ThreadPoolExecutor() as pool:
+                period = pool.submit(run.sleep, "period", HOUR)
+            if reads_result:
+                period.result()
+            run.step("charge", lab.note, "charge")
+        finally:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(run.step, "refund", lab.note, "refund")
+
+    run_id = flow.send()
+    lab.drain()
+    flow.cancel(run_id, wait=0)
+    lab.drain()
+    assert (lab.log, flow.status(run_id).state) == (["refund"], "cancelled")
+
+
 @on_asyncio
 def test_def_step__runs_outside_the_event_loop(lab):
     @lab.workflow

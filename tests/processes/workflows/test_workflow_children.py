@@ -167,6 +167,41 @@ def test_first_failure__cancels_the_others__and_a_redrive_sends_only_those(lab):
     assert (flow.result(run_id), sorted(lab.log[4:])) == ([0, 1, 2], ["work 1", "work 2"])
 
 
+@pytest.mark.parametrize("lab", ["blocking"], indirect=True)
+@pytest.mark.parametrize("holder", ["cards", "failed-cards"])
+def test_bulk_redrive__skips_a_child_whose_failure_may_be_handled(lab, holder):
+    letters = lab.client.queue(holder)
+    letters.create()
+    if holder != "cards":
+        lab.client.queue("cards").create(dead_letter_queue=holder)
+
+    @lab.task(queue="cards")
+    def charge(payer: str) -> None:
+        lab.note(payer)
+        raise ValueError("declined")
+
+    @lab.workflow
+    async def flow(run):
+        try:
+            await run.child("card", charge.prepare("child"))
+        except TaskFailed:
+            await run.step("bank", lab.note, "bank")
+
+    run_id = flow.send()
+    lab.drain(check=False)
+    charge.send("plain")
+    for selection in (
+        {},
+        {"contains": "declined", "source": None if holder == "cards" else "cards"},
+    ):
+        lab.drain(check=False)
+        assert letters.redrive(**selection) == 1
+    lab.drain(check=False)
+    assert lab.log == ["child", "bank", "plain", "plain", "plain"]
+    child_id = flow.status(run_id).steps[0].children.sample[0].id
+    assert letters.redrive(charge.status(child_id).id) == 1
+
+
 def test_return_exceptions__collects_every_outcome(lab):
     @lab.task
     def invert(number: int) -> float:
@@ -272,6 +307,24 @@ def test_gather__with_another_number_of_calls__is_refused(lab):
 
     flow.send()
     with pytest.raises(AssertionError, match="recorded with 1 children, and the code now has 2"):
+        lab.drain()
+
+
+def test_replay__with_the_calls_in_another_order__gets_no_mismatched_results(lab):
+    lab.deploy(unknown_retries=0)
+
+    @lab.task
+    def child(name: str) -> str:
+        return name
+
+    @lab.workflow
+    async def flow(run):
+        names = ["b", "a"] if lab.log else ["a", "b"]
+        lab.note("execution")
+        return dict(zip(names, await run.gather("all", map(child.prepare, names)), strict=True))
+
+    flow.send()
+    with pytest.raises(AssertionError, match="its calls are in another order"):
         lab.drain()
 
 

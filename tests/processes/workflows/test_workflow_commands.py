@@ -60,6 +60,19 @@ def test_run__is_shown_with_its_child_and_counts_a_signal_once(worker, dss_task)
         assert (code, json.loads(out)["code"]) == (1, error)
 
 
+def test_redrive__explains_why_it_has_left_a_child(cluster, worker, capsys):
+    child = worker.task("divide", retries=0)(lambda: 1 / 0)
+
+    @worker.workflow("pay")
+    def pay(run):
+        run.gather("all", [child.prepare()], return_exceptions=True)
+
+    pay.send()
+    run_until_empty(worker, check=False)
+    assert main(["queue", "redrive", worker.queue, "--endpoints", cluster.endpoints()]) == 0
+    assert "children of workflows were not requeued" in capsys.readouterr().err
+
+
 def test_cancelled_run__is_reported_as_cleaning_up(worker, dss_task):
     @worker.workflow("rent")
     def rent(run):

@@ -122,21 +122,6 @@ def jobs(tmp_path):
         yield jobs
 
 
-def let_cancelled_children_end(jobs):
-    """A restored run would take a child that still cleans up for a failed one."""
-
-    def have_ended():
-        stats = [jobs.client.queue(name).stats() for name in CHILD_QUEUES]
-        return not any(
-            counts[state] for counts in stats for state in ("ready", "leased", "delayed")
-        )
-
-    jobs.open_traps()
-    jobs.start_worker()
-    jobs.nodes.until(have_ended, "the cancelled children have ended", 90)
-    jobs.kill_worker()
-
-
 @pytest.mark.parametrize(
     "queues", [(ROOT_QUEUE,), (*CHILD_QUEUES, ROOT_QUEUE), QUEUES], ids=" then ".join
 )
@@ -145,8 +130,6 @@ def test_deleted_queues_are_restored__their_runs_continue(jobs, queues):
     jobs.kill_worker()
     for name in reversed(queues):
         assert jobs.client.queue(name).delete()
-    if queues == (ROOT_QUEUE,):
-        let_cancelled_children_end(jobs)
     for name in queues:
         succeeding(jobs.nodes, "queue", "restore", name, "--from", backup)
     jobs.return_to(length)

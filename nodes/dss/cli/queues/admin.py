@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.base.escapes import escape_controls
+from dss.base.journals import PARENT_HEADER
 from dss.base.limits import LIST_ITEMS_MAX, SWEEP_WAIT_MS
 from dss.base.names import is_internal_queue
 from dss.cli.common.confirmation import can_ask, confirm, should_ask
@@ -145,9 +146,21 @@ def redrive(args: argparse.Namespace) -> int:
     hint = _orphan_hint(args, client) if args.to is None else ""
     if found["count"] < len(args.id):
         raise CliError(hint or _NOT_DEAD, EXIT_FAILED)
-    if hint:
-        print(escape_controls(hint), file=sys.stderr)
+    for text in filter(None, (hint, "" if args.id else _children_hint(args, client))):
+        print(escape_controls(text), file=sys.stderr)
     return 0
+
+
+def _children_hint(args: argparse.Namespace, client: QueueClient) -> str:
+    """Return a hint if the oldest remaining dead letters include a child, or else ""."""
+    with suppress(CliError):  # the redrive succeeded, and the hint is optional
+        page = client.request("GET", args.queue, f"/dead{query(limit=_ORPHAN_SCAN_LIMIT)}").json()
+        if any(PARENT_HEADER in letter.get("headers", {}) for letter in page["items"]):
+            return (
+                "children of workflows were not requeued, because their runs may have handled the "
+                "failures. Redrive a failed run to retry its children, or give a child's id"
+            )
+    return ""
 
 
 def _orphan_hint(args: argparse.Namespace, client: QueueClient) -> str:

@@ -13,7 +13,8 @@ _COMMANDS: Final = {
     "show": ("schedules:show", "show a stored schedule with its message", ""),
     "set": ("schedules:set_schedule", "create or change a stored schedule",
             "A new schedule needs --cron, and --task or --body. An existing one keeps what you "
-            "omit. Unlike the SDK, this command cannot check a task's arguments. Example: `dss "
+            "omit, but --task and its arguments change together. "
+            "Unlike the SDK, this command cannot check a task's arguments. Example: `dss "
             "schedule set shop report/acme --cron '0 7 * * mon' --task report --args '[42]'`."),
     "pause": ("schedules:pause", "stop the runs of a stored schedule", ""),
     "resume": ("schedules:resume", "continue a stored schedule with its next run", ""),

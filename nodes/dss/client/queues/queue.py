@@ -508,7 +508,8 @@ class Queue:
     ) -> int:
         """Requeue the given dead letters (or ids), by default all, and return their number.
 
-        Instead of `letters`, you can give conditions as for `dead_letters`.
+        Instead of `letters`, you can give conditions as for `dead_letters`. The child of a workflow
+        is requeued only if you give it in `letters`.
 
         Args:
             to: the destination queue, if not this one.

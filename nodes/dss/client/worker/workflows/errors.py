@@ -11,6 +11,7 @@ class RunCancelled(BaseException):
 
     The steps that follow run normally, so `finally` and `except RunCancelled` can clean up. The run
     then ends as `cancelled`. This is not an `Exception`, so that error handlers do not swallow it.
+    Code that has overlooked it in another asyncio task or thread gets it at its next step.
 
     Example:
         @Worker(client).workflow("rent")
@@ -20,6 +21,13 @@ class RunCancelled(BaseException):
             except RunCancelled:
                 await run.step("refund", print, "refunding", car)
     """
+
+
+def is_cancellation(error: BaseException | None) -> bool:
+    """Return True if an error is a cancellation, or has occurred while one was handled."""
+    while isinstance(error, Exception):
+        error = error.__context__
+    return error is not None
 
 
 class Suspended(asyncio.CancelledError):

@@ -6,6 +6,7 @@ function with `Suspended`. The verdict follows from the fields here, not from ho
 
 import asyncio
 import logging
+import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
@@ -28,7 +29,7 @@ from dss.client.worker.workflows.errors import InvalidStep, LeaseLost, Suspended
 from dss.client.worker.workflows.journal_client import JournalClient
 from dss.client.worker.workflows.scheduler import Call, Scheduler, Suspension
 from dss.client.worker.workflows.task_branches import TaskBranches, scope
-from dss.client.worker.workflows.thread_branches import ThreadBranches
+from dss.client.worker.workflows.thread_branches import ThreadBranches, calling_thread
 from dss.client_common.thread_contexts import uninherited
 
 AT_ONCE: Final = Suspension(until_ms=0)
@@ -178,9 +179,14 @@ class Execution:
 
     def call_from_thread(self, function: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         """Run an operation on the event loop, and its application's code in this thread."""
+
+        async def call(thread: int) -> Ended:
+            calling_thread.set(thread)
+            return await Ended.of_async(function)
+
         self._threads.enter()
         try:
-            return run_on_loop(Ended.of_async(function), self.attempt.loop).result()
+            return run_on_loop(call(threading.get_ident()), self.attempt.loop).result()
         finally:
             self._threads.leave()
 

@@ -1,6 +1,7 @@
 """`Run.gather`: sends tasks as children, and waits for their outcomes."""
 
 import asyncio
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -44,6 +45,8 @@ class _Plan(msgspec.Struct, frozen=True):
     total: int
     fail_fast: bool
     digest: str
+    checksum: int
+    """Unlike `digest`, it does not depend on the order of the calls."""
 
 
 class _HasValue(msgspec.Struct):
@@ -77,7 +80,7 @@ class Gather(Operation):
             raise InvalidStep(f"{_ADVICE}, not {type(calls).__name__}")
         self._source = iter(calls)
         self._calls: list[PreparedCall] = []
-        self._plan = _Plan(0, fail_fast, "")
+        self._plan = _Plan(0, fail_fast, "", 0)
 
     @property
     def _state(self) -> GatherState | None:
@@ -95,7 +98,7 @@ class Gather(Operation):
 
     async def _list_calls(self) -> None:
         """Consume the calls in slices, because a generator may prepare each of them."""
-        digest = blake2b(digest_size=8)
+        digest, checksum = blake2b(digest_size=8), 0
         while True:
             part = await self._execution.convert(
                 lambda: list(islice(self._source, CALLS_PER_ITERATION))
@@ -103,11 +106,12 @@ class Gather(Operation):
             for call in part:
                 self._check_call(call)
                 digest.update(call.body)
+                checksum += zlib.crc32(call.body)
                 self._calls.append(call)
             if len(part) < CALLS_PER_ITERATION:
                 break
             await asyncio.sleep(0)
-        self._plan = _Plan(len(self._calls), self._plan.fail_fast, digest.hexdigest())
+        self._plan = _Plan(len(self._calls), self._plan.fail_fast, digest.hexdigest(), checksum)
 
     def _check_call(self, call: PreparedCall) -> None:
         index = len(self._calls)
@@ -134,6 +138,11 @@ class Gather(Operation):
             raise self._unreadable(f"it was recorded with {counts}")
         if recorded.fail_fast != self._plan.fail_fast:
             raise self._unreadable("it was recorded with another value of `return_exceptions`")
+        if recorded.digest != self._plan.digest and recorded.checksum == self._plan.checksum:
+            raise self._unreadable(
+                "its calls are in another order, as those from a set can be, so its results would "
+                "not match them"
+            )
         if must_upload and recorded.digest != self._plan.digest:
             raise self._unreadable("some of its children were sent, and the calls have changed")
 

@@ -127,6 +127,8 @@ class Operation(ABC):
                 self._call.is_abandoned = is_abandoned
                 self._check(await self._scheduler.park(self._call))
                 entry = None
+            if self._has_missed_cancellation():
+                raise _Cancellation
             self._has_begun = True
             self._call.is_abandoned = False
             return await self._execute(entry)
@@ -134,11 +136,18 @@ class Operation(ABC):
             self._call.is_abandoned = False
             return await self._record("cancelled", error=RUN_CANCELLED)
 
+    def _has_missed_cancellation(self) -> bool:
+        """Return True if the run is cancelled, and only other branches have noticed that."""
+        return self._execution.attempt.is_cleanup and not (
+            self._scheduler.must_cancel or self._scheduler.branches.knows_cancellation()
+        )
+
     async def _deliver(self, entry: Step) -> Any:
         execution = self._execution
         position = self._journal.positions[self.name]
         if entry.state == "cancelled":
             execution.cancelled_at = execution.cancelled_at or position
+            self._scheduler.branches.note_cancellation()
             await self._await_stop()
         elif entry.state != "succeeded":
             execution.unseen_failures.add(self.name)

@@ -58,6 +58,12 @@ class Branches(Protocol):
     def caller(self) -> object:
         """Return the branch of the current call."""
 
+    def knows_cancellation(self) -> bool:
+        """Return True if the current call's branch has got or is handling a cancellation."""
+
+    def note_cancellation(self) -> None:
+        """Record that the current call raises `RunCancelled`."""
+
     def activity(self, parked: Collection[object], quiet_s: float) -> Activity:
         """Describe the branches other than `parked`, when nothing has happened for `quiet_s`."""
 

@@ -7,12 +7,14 @@ called the `Run`, or for which such a branch waits.
 
 import asyncio
 import gc
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextvars import ContextVar, copy_context
 from types import CoroutineType
 from typing import Any, Final, Literal
 
+from dss.client.worker.workflows.errors import is_cancellation
 from dss.client.worker.workflows.scheduler import Activity
 from dss.client_common.thread_contexts import uninherited
 
@@ -57,6 +59,8 @@ class TaskBranches:
         self._on_error = on_error
         self._tasks: set[_Task] = set()
         self._callers: set[_Task] = set()
+        self._informed: set[_Task | None] = set()
+        """The branches that know of a cancellation, and those that they have started since."""
 
     def start[T](self, function: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run the workflow's function as the first branch."""
@@ -73,12 +77,15 @@ class TaskBranches:
     def add(self, task: _Task) -> None:
         if task not in self._tasks:
             self._tasks.add(task)
+            if self.knows_cancellation():
+                self._informed.add(task)
             task.add_done_callback(self._on_done)
             self._on_change()
 
     def _on_done(self, task: _Task) -> None:
         self._tasks.discard(task)
         self._callers.discard(task)
+        self._informed.discard(task)
         # `exception()` would keep asyncio from logging an error that no code retrieves.
         if not task.cancelled() and (error := getattr(task, "_exception", None)) is not None:
             self._on_error(error)
@@ -90,6 +97,12 @@ class TaskBranches:
             self.add(task)
             self._callers.add(task)
         return task
+
+    def knows_cancellation(self) -> bool:
+        return asyncio.current_task() in self._informed or is_cancellation(sys.exception())
+
+    def note_cancellation(self) -> None:
+        self._informed.add(asyncio.current_task())
 
     @property
     def is_single(self) -> bool:

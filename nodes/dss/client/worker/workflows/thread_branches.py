@@ -9,15 +9,23 @@ import asyncio
 import sys
 import threading
 from collections.abc import Collection
+from contextvars import ContextVar
 from typing import Final
 
+from dss.client.worker.workflows.errors import is_cancellation
 from dss.client.worker.workflows.scheduler import Activity
+from dss.client_common.thread_contexts import uninherited
 
 SETTLE_S: Final = 0.05
 """How long threads must have been blocked, because one of them may just have been notified."""
 FIRST_CALL_S: Final = 2.0
 """How long a new thread that is working delays a suspension."""
 _BLOCKING_MODULES: Final = ("threading", "queue", "concurrent.futures.thread")
+
+calling_thread: Final[ContextVar[int | None]] = uninherited(
+    ContextVar("dss-workflow-thread", default=None)
+)
+"""In the asyncio task of a call, the thread that has made the call."""
 
 
 class ThreadBranches:
@@ -30,6 +38,8 @@ class ThreadBranches:
         self.calling: set[int] = set()
         """The threads that are in a method of the `Run`."""
         self._callers = {threading.current_thread()}
+        self._first = threading.get_ident()
+        self._informed: set[int | None] = set()
         self._earlier = set(threading.enumerate())
 
     def enter(self) -> None:
@@ -42,6 +52,17 @@ class ThreadBranches:
 
     def caller(self) -> object:
         return asyncio.current_task()
+
+    def knows_cancellation(self) -> bool:
+        # The function's own thread may have handed its cleanup to a pool.
+        errors = sys._current_exceptions()
+        return any(
+            thread in self._informed or is_cancellation(errors.get(thread or 0))
+            for thread in (calling_thread.get(), self._first)
+        )
+
+    def note_cancellation(self) -> None:
+        self._informed.add(calling_thread.get())
 
     def activity(self, parked: Collection[object], quiet_s: float) -> Activity:
         calling = self.calling.copy()

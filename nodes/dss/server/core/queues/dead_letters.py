@@ -6,6 +6,9 @@ If the queue has a `dead_letter_queue`, the message moves there instead. Every p
 part of every queue, so the message stays in its partition. The move is therefore atomic with the
 final failure, and the message keeps its sequence number. In the dead-letter queue it is an ordinary
 message, and a redrive returns it to its original queue.
+
+A redrive takes the child of a workflow only by its id. The parent may have handled the failure, and
+otherwise redrives the child when it is redriven itself.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,7 +20,7 @@ from msgspec.structs import replace
 from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL, RETRY_REASONS_LEVEL
 from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
-from dss.server.core.queues.blocks import DUE, FAILURE, SEQUENCE
+from dss.server.core.queues.blocks import DUE, FAILURE, KIND, SEQUENCE, TASK_HIGH, Block
 from dss.server.core.queues.commands import BulkResult, DropDead, Redrive, TaskResult
 from dss.server.core.queues.endings import FAILED, MOVED, TTL_EXPIRED, Ending
 from dss.server.core.queues.flow import limited_target
@@ -38,6 +41,7 @@ from dss.server.core.queues.records import (
 )
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.sizes import headers_size
+from dss.server.core.queues.workflows.runs import is_child
 
 TTL_REASON: Final = "expired after a failed attempt"
 _FAILED: Final = Ending(FAILED)
@@ -236,7 +240,8 @@ class DeadLetters(Partition):
             result = BulkResult(len(letters))
         else:
             until_ms = self._log_ms if command.until_ms is None else command.until_ms
-            found = list(islice(_died_by(queue.dead, until_ms), SWEEP_ITEMS_MAX + 1))
+            died = _died_by(queue.dead, until_ms, skips_children=isinstance(command, Redrive))
+            found = list(islice(died, SWEEP_ITEMS_MAX + 1))
             letters = found[:SWEEP_ITEMS_MAX]
             result = BulkResult(len(letters), len(found) > len(letters), until_ms)
         self.effort += ROW_EFFORT * len(letters)
@@ -265,8 +270,20 @@ def _is_from(failure: Failure, origin: Origin) -> bool:
     return failure.moved and failure.origin == origin
 
 
+def _children_in(index: MessageIndex, block: Block) -> set[int]:
+    if not block.has(KIND):
+        return set()
+    rows = zip(*(block.values(column, 0, len(block)) for column in (KIND, TASK_HIGH)), strict=True)
+    kinds = index.tasks.kinds
+    return {
+        at
+        for at, (kind, high) in enumerate(rows)
+        if kind and is_child(kinds[kind], high.to_bytes(8))
+    }
+
+
 def _moved_from(index: MessageIndex, origin: Origin) -> Iterator[Record]:
-    """Yield the messages that were moved from queue `origin` to this dead-letter queue."""
+    """Yield the messages that were moved here from queue `origin`, except for children."""
     failures = index.failures
     in_sequence = index.arrival is None
     if in_sequence:
@@ -274,6 +291,7 @@ def _moved_from(index: MessageIndex, origin: Origin) -> Iterator[Record]:
             FAILURE,
             lambda failure_id: failure_id > 0 and _is_from(failures[failure_id], origin),
             (each for each in index.blocks_after(failures.moved_from[origin]) if each.has(FAILURE)),
+            _children_in,
         )
     else:
         found = (one for one in index.in_order() if _is_from(one.failure, origin))
@@ -283,9 +301,11 @@ def _moved_from(index: MessageIndex, origin: Origin) -> Iterator[Record]:
         yield record
 
 
-def _died_by(dead: MessageIndex, until_ms: int) -> Iterator[Record]:
+def _died_by(dead: MessageIndex, until_ms: int, *, skips_children: bool) -> Iterator[Record]:
     """Yield the dead letters that were dead-lettered at or before `until_ms`."""
     if dead.arrival is not None:
         return takewhile(lambda letter: letter.died_ms <= until_ms, dead.in_order())
     blocks = (block for block in dead.blocks if (block.earliest() or (0, 0))[0] <= until_ms)
-    return dead.matching(DUE, lambda died_ms: died_ms <= until_ms, blocks)
+    return dead.matching(
+        DUE, lambda died_ms: died_ms <= until_ms, blocks, _children_in if skips_children else None
+    )

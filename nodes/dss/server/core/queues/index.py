@@ -3,8 +3,8 @@
 import re
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import compress, islice
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import compress, filterfalse, islice
 from operator import add
 from typing import Final
 
@@ -206,13 +206,23 @@ class MessageIndex:
             yield from map(self._completed, block.records(block.position(after + 1)))
 
     def matching(
-        self, column: int, wanted: Callable[[int], bool], blocks: Iterable[Block]
+        self,
+        column: int,
+        wanted: Callable[[int], bool],
+        blocks: Iterable[Block],
+        skipped: Callable[[MessageIndex, Block], Container[int]] | None = None,
     ) -> Iterator[Record]:
-        """Yield the rows of `blocks` whose value in `column` is wanted, without copying others."""
+        """Yield the rows of `blocks` whose value in `column` is wanted, without copying others.
+
+        Args:
+            skipped: returns the positions of a block's rows that are never wanted.
+        """
         for block in blocks:
             values = block.values(column, 0, len(block))
             if found := set(filter(wanted, dict.fromkeys(values))):
-                for position in compress(range(len(block)), map(found.__contains__, values)):
+                positions = compress(range(len(block)), map(found.__contains__, values))
+                unwanted = skipped(self, block) if skipped else ()
+                for position in filterfalse(unwanted.__contains__, positions):
                     yield self.record(block, position)
 
     def in_order(self, *, reverse: bool = False) -> Iterator[Record]:

@@ -53,6 +53,8 @@ class Filter(msgspec.Struct, frozen=True, omit_defaults=True):
     """Selects the rows of this task through the index."""
     task_name: str | None = None
     """Skips the rows whose task has another `fitting_name`. Rows without a task id remain."""
+    skips_children: bool = False
+    """Applies only to a selection for a redrive, and leaves out the children of workflows."""
 
     @property
     def reads_failures(self) -> bool:

@@ -2,6 +2,7 @@
 
 from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
+from dss.server.core.queues import endings
 from dss.server.core.queues.cancellations import Cancellations
 from dss.server.core.queues.commands import (
     BulkResult,
@@ -38,6 +39,8 @@ class Children(Sends, DeadLetters, Cancellations):
             # `dss queue restore` has copied the run. The original's children may be ending.
             workflows.note_link(gather_id, is_urgent=True)
             return problem(409, "link_in_use", "the run's original still has these children")
+        if command.may_exist and queue and self._has_ending_child(queue, command, known):
+            return problem(409, "link_in_use", "a child of the run's original is still cleaning up")
         link = self._link_for(command)
         if command.round < link.round:
             return 200, Cancelled()
@@ -62,6 +65,16 @@ class Children(Sends, DeadLetters, Cancellations):
         unfinished = [key for index, key in pairs if link.states[index] == runs.UNFINISHED]
         rows = [row.sequence for key in unfinished for row in queue.messages.with_key(key)]
         return self._cancel_tasks(CancelTasks(queue.name, tuple(rows)))
+
+    def _has_ending_child(self, queue: Queue, command: SendChildren, link: Link | None) -> bool:
+        """Return True if the command would adopt a child that another run has cancelled."""
+        indexes = [index for index in command.indexes if link is None or not link.states[index]]
+        keys = [runs.child_key(command.gather_id, index) for index in indexes]
+        for row in (row for key in keys for row in queue.messages.with_key(key)):
+            run = self.workflows.runs.get(row.sequence)
+            if row.outcome == endings.CANCELLED or (run is not None and run.is_cancelled):
+                return True
+        return False
 
     def _link_for(self, command: SendChildren) -> Link:
         """Return the command's link for writing, in the command's round unless that is over."""

@@ -14,7 +14,7 @@ from dss.base.limits import (
     RUN_SIGNALS_MAX,
     RUN_STEPS_MAX,
 )
-from dss.base.task_ids import WORKFLOW
+from dss.base.task_ids import OWN_FRAMEWORKS, WORKFLOW
 from dss.server.core.machine import Result
 from dss.server.core.queues import endings
 from dss.server.core.queues.blocks import EXPIRES, OUTCOME
@@ -83,7 +83,7 @@ class Parents(Settlements):
         # A consumer of a dead-letter queue may lack the rights to the run's own queue.
         if record.failure.moved or record.kind is None:
             return NOT_A_RUN
-        return (holder, record) if record.kind.framework in ("worker", WORKFLOW) else NOT_A_RUN
+        return (holder, record) if record.kind.framework in OWN_FRAMEWORKS else NOT_A_RUN
 
     def run_of(self, queue: Queue, record: Record) -> Run:
         """Return a run for reading only. It has no stored state until its first write or signal."""

@@ -13,6 +13,7 @@ import msgspec
 
 from dss.base.journals import ChildOutcome, GatherState
 from dss.base.limits import KIB
+from dss.base.task_ids import OWN_FRAMEWORKS, TaskKind
 
 # The types of a journal's entries.
 STEP: Final = 0
@@ -39,6 +40,8 @@ AWAITS_SIGNALS: Final = 2
 
 GATHER_ID_BYTES: Final = 13
 """A child's key is its gather's id, followed by its index in three bytes."""
+CHILD_MARK: Final = b"\xff\xff\xff"
+"""The start of a gather's id. The id of any other task of a `Worker` starts with a time."""
 SIGNAL_ID_BYTES: Final = 8
 PAGE_BYTES: Final = 512 * KIB
 """A part or a page of outcomes is larger only if it has a single child."""
@@ -172,7 +175,9 @@ class Run(Journal, array_like=True, gc=False):
         return any(gather.unfinished for gather in self.gathers.values())
 
     def gather_id(self, name: str) -> bytes:
-        digest = bytearray(digest_of(GATHER_ID_BYTES, self.salt, name))
+        digest = bytearray(
+            CHILD_MARK + digest_of(GATHER_ID_BYTES - len(CHILD_MARK), self.salt, name)
+        )
         digest[6] &= 0x0F  # This digit of a task id says that the task is in no outbox.
         return bytes(digest)
 
@@ -240,6 +245,11 @@ def blocked_key(queue: str, key_hash: int = 0) -> bytes:
 
 def child_key(gather_id: bytes, index: int) -> bytes:
     return gather_id + index.to_bytes(16 - GATHER_ID_BYTES)
+
+
+def is_child(kind: TaskKind | None, key: bytes) -> bool:
+    """Return True for the task of a gather, even if its link has been closed."""
+    return key.startswith(CHILD_MARK) and kind is not None and kind.framework in OWN_FRAMEWORKS
 
 
 def timeline_key(run_key: bytes) -> bytes:

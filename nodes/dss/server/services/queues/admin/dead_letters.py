@@ -25,6 +25,7 @@ from dss.server.core.queues.blocks import SEQUENCE
 from dss.server.core.queues.failures import Death
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.search import Filter, index_of
+from dss.server.core.queues.workflows.runs import is_child
 from dss.server.services.queues.admin.peek import Search, require_partitions
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Transport
@@ -205,6 +206,9 @@ class Letters:
                 for record in records
                 if record.sequence <= position.through
                 and (not request.is_dead or record.died_ms <= position.began_ms)
+                and not (
+                    request.wanted.skips_children and is_child(record.kind, record.task_key or b"")
+                )
             )
             following = None
             if after is not None and after < position.through:

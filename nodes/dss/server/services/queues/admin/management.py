@@ -89,13 +89,15 @@ class Management:
     async def redrive(self, queue: str, letters: Selection, to: str | None) -> int:
         """Requeue the selected dead letters, and return their number.
 
-        If `to` is set, they go to that queue.
+        If `to` is set, they go to that queue. Only ids select the children of workflows.
         """
         await self._touch(queue)
         if to is not None:
             await self._touch(to)
         if letters is None:
             return await self._run_on_all(lambda until_ms: Redrive(queue, (), until_ms, to))
+        if isinstance(letters, Filter):
+            letters = msgspec.structs.replace(letters, skips_children=True)
         return await self._run_on_some(queue, letters, lambda some: Redrive(queue, some, to=to))
 
     async def drop_dead(self, queue: str, letters: Selection) -> int:
