@@ -190,10 +190,8 @@ def test_bulk_redrive__skips_a_child_whose_failure_may_be_handled(lab, holder):
     run_id = flow.send()
     lab.drain(check=False)
     charge.send("plain")
-    for selection in (
-        {},
-        {"contains": "declined", "source": None if holder == "cards" else "cards"},
-    ):
+    source = {} if holder == "cards" else {"source": "cards"}
+    for selection in ({}, {"contains": "declined", **source}):
         lab.drain(check=False)
         assert letters.redrive(**selection) == 1
     lab.drain(check=False)
