@@ -44,6 +44,10 @@ WITHOUT_SPAN = {
     "Worker.signal",
     *(f"Workflow.{name}" for name in ("finish", "status", "watch", "cancel", "cancel_all")),
     "Workflow.signal",
+    *(
+        f"Schedules.{name}"
+        for name in ("set", "get", "list", "pause", "resume", "run_now", "delete")
+    ),
     "Run.signal",
     "Run.sleep",
 }

@@ -24,6 +24,7 @@ COLON_ROUTES: Final = {
     "/v1/locks:waits": "lock",
     "/v1/queues:finished": "queue",
     "/v1/queues:running": "queue",
+    "/v1/queues:schedules": "queue",
     "/v1/queues:stream": "queue",
     "/v1/queues:workers": "queue",
     "/v1/cache:stream": "cache",

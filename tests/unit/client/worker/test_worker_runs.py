@@ -383,7 +383,10 @@ def test_stop_during_an_outage__finished_tasks_are_settled_and_not_released(
     run_with_queue_servers(scenario)
 
 
-def test_many_at_once__the_event_loop_runs_between_task_starts() -> None:
+def test_many_at_once__the_event_loop_runs_between_task_starts(monkeypatch) -> None:
+    # With slow nodes, the tasks start together.
+    monkeypatch.setattr("dss.client.worker.runner.SEPARATE_START_S", 60)
+
     async def scenario(worker: Worker, queue: Queue) -> None:
         seen: list[str] = []
 

@@ -27,6 +27,8 @@ def body_schemas(
     in_requests = msgspec.json.schema_components(requests)[1]
     for name, component in components.items():
         for field in component.get("properties", {}).values():
+            if len(field.get("enum", ())) == 1:  # A union's tag has no docstring.
+                field.setdefault("description", f"Always `{field['enum'][0]}`.")
             default = field.pop("default", None)
             if name in in_requests and default not in (None, "", [], {}):
                 note = f"Default: `{msgspec.json.encode(default).decode()}`."
