@@ -11,6 +11,7 @@ from dss.client import Invalid, RunCancelled, TaskFailed, report_progress
 from dss.client.errors import error_of
 from dss.client.queues.requests import QueueRequests
 from dss.client.worker.workflows import gathers, scheduler
+from helpers.waiting import wait_until
 
 all_workers = pytest.mark.parametrize("lab", ["asyncio", "blocking", "processes"], indirect=True)
 
@@ -475,21 +476,31 @@ def test_cleanup_step__that_fails_for_good__makes_a_dead_letter(lab):
 @pytest.mark.slow
 @pytest.mark.parametrize("lab", ["asyncio"], indirect=True)
 def test_largest_gather__keeps_a_short_lease(lab):
-    lab.deploy(lease=3, concurrency=500)
+    """A purge ends the children, because running all of them would take minutes."""
+    lab.deploy(lease=3)
+    idle, total = lab.client.queue("idle"), gathers.GATHER_CHILDREN_MAX
+    idle.create()
 
     @lab.task
     async def same(number: int) -> int:
         return number
 
     @lab.workflow(retries=0)
-    async def flow(run) -> bool:
+    async def flow(run) -> int:
         lab.note("execution")
-        numbers = range(gathers.GATHER_CHILDREN_MAX)
-        return await run.gather("all", map(same.prepare, numbers)) == list(numbers)
+        calls = map(same.with_options(queue="idle").prepare, range(total))
+        failures = await run.gather("all", calls, return_exceptions=True)
+        return len({failure.task_id for failure in failures})
 
-    run_id = flow.send()
-    lab.while_running(lambda: lab.note(str(flow.result(run_id, wait=400))))
-    assert lab.log == ["execution", "execution", "True"]
+    def purge():
+        run_id = flow.send()
+        wait_until("all children are sent", lambda: idle.stats()["ready"] == total, 400)
+        lab.await_suspension(run_id)
+        assert idle.purge() == total
+        assert flow.result(run_id, wait=400) == total
+
+    lab.while_running(purge)
+    assert lab.log == ["execution", "execution"]
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
