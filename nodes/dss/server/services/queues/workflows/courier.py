@@ -17,7 +17,7 @@ from dss.base.errors import DssError, NotFound, RemoteError, Unavailable
 from dss.base.heartbeats import DeliveryId
 from dss.base.journals import PARENT_HEADER
 from dss.base.task_ids import ID_HEADER
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, supervised
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import BulkResult, Cancelled, MessageWithOptions
 from dss.server.core.queues.machine import QueueMachine
@@ -151,7 +151,9 @@ class Courier:
         self._next_part[key] = min(first_part, self._next_part.get(key, first_part))
         self._gathers.add(key)
 
+    @supervised
     async def _scan(self) -> None:
+        self._work.needs_scan = True  # An error may have interrupted the last scan.
         while self._work.needs_scan:
             self._work.needs_scan = False
             await self._visit(list(self._store.runs.items), self._scan_run)

@@ -11,7 +11,7 @@ from typing import Final
 
 from dss.base.backoff import Backoff
 from dss.base.errors import DssError
-from dss.base.tasks import TaskSet
+from dss.base.tasks import TaskSet, essential
 
 log = logging.getLogger("dss.queues")
 
@@ -89,6 +89,7 @@ class Jobs[Key]:
         self._timer_s = self._delayed[0][0] if self._delayed else math.inf
         self._timer = self._loop.call_at(self._timer_s, self._add_due) if self._delayed else None
 
+    @essential
     def _add_due(self) -> None:
         now_s = max(self._loop.time(), self._timer_s)
         while self._delayed and self._delayed[0][0] <= now_s:
@@ -97,6 +98,7 @@ class Jobs[Key]:
                 self.add(key)
         self._set_timer()
 
+    @essential
     async def _work(self) -> None:
         try:
             while self._ready:
