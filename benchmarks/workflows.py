@@ -137,7 +137,7 @@ async def fill(worker: Worker, runs_max: int, pid: int) -> dict[str, float]:
             if error.code != "queue_full":
                 raise
             break
-        while (await queue.stats())["delayed"] < waiting + FILL_RUNS:  # noqa: ASYNC110
+        while (await queue.stats())["delayed"] < waiting + FILL_RUNS:  # noqa: ASYNC110 (no event)
             await asyncio.sleep(0.1)
         waiting += FILL_RUNS
         peak_mib = peak_rss_mib(pid)

@@ -39,8 +39,7 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="entry", t
     type: StepType
     """The step's type. A `note` is the worker's own bookkeeping, which no timeline shows."""
     state: StepState
-    """`waiting`, or how the step has ended. A gather stays `waiting`, and ends with its children.
-    """
+    """`waiting`, or how the step has ended."""
     value: JsonText | None = None
     """The step's result, or null for none."""
     error: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)] | None = None

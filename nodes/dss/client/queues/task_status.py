@@ -185,10 +185,10 @@ def status_of(body: Mapping[str, Any]) -> TaskStatus:
         reason=waiting.get("reason"),
         detail=waiting.get("detail"),
         attempts=body.get("attempts"),
-        sent_at=_time(body.get("sent_at_ms")),
-        due_at=_time(body.get("due_at_ms")),
-        started_at=_time(body.get("started_at_ms")),
-        ended_at=_time(body.get("ended_at_ms")),
+        sent_at=datetime_of(body.get("sent_at_ms")),
+        due_at=datetime_of(body.get("due_at_ms")),
+        started_at=datetime_of(body.get("started_at_ms")),
+        ended_at=datetime_of(body.get("ended_at_ms")),
         worker=body.get("worker"),
         progress=body.get("progress"),
         error=error.get("message"),
@@ -208,9 +208,9 @@ def _step_of(body: Mapping[str, Any]) -> StepStatus:
         name=body["name"],
         type=body["type"],
         state=body["state"],
-        started_at=_time(body.get("started_at_ms")),
-        ended_at=_time(body.get("ended_at_ms")),
-        due_at=_time(body.get("due_at_ms")),
+        started_at=datetime_of(body.get("started_at_ms")),
+        ended_at=datetime_of(body.get("ended_at_ms")),
+        due_at=datetime_of(body.get("due_at_ms")),
         error=body.get("error"),
         children=_children_of(body["children"]) if body.get("children") else None,
     )
@@ -228,5 +228,5 @@ def _related(body: Mapping[str, Any]) -> RelatedTask:
     )
 
 
-def _time(unix_ms: int | None) -> datetime | None:
+def datetime_of(unix_ms: int | None) -> datetime | None:
     return None if unix_ms is None else datetime.fromtimestamp(unix_ms / 1_000, UTC)

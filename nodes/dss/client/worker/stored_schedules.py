@@ -4,7 +4,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, tzinfo
+from datetime import datetime, tzinfo
 from typing import Any, Protocol
 
 import msgspec
@@ -16,6 +16,7 @@ from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import create_queue
+from dss.client.queues.task_status import datetime_of
 from dss.client.worker.prepared_calls import PreparedCall, task_message
 from dss.client.worker.schedules import Schedule, check_schedule
 from dss.client.worker.thread_sends import BlockingInThreads, WorkerLoop
@@ -280,15 +281,11 @@ def _parsed(view: Mapping[str, Any]) -> StoredSchedule:
         timezone=view["timezone"],
         catch_up=None if view["catch_up_ms"] is None else view["catch_up_ms"] / 1_000,
         paused=view["paused"],
-        next_run_at=_time(view["next_run_ms"]),
-        last_run_at=_time(view["last_run_ms"]),
+        next_run_at=datetime_of(view["next_run_ms"]),
+        last_run_at=datetime_of(view["last_run_ms"]),
         last_task_id=view["last_task_id"],
         task=view.get("task"),
         args=body.get("args", []) if isinstance(body, dict) else None,
         kwargs=body.get("kwargs", {}) if isinstance(body, dict) else None,
         key=view.get("key"),
     )
-
-
-def _time(unix_ms: int | None) -> datetime | None:
-    return None if unix_ms is None else datetime.fromtimestamp(unix_ms / 1_000, UTC)

@@ -149,7 +149,7 @@ class FunctionStep(Operation):
             if ended.error is not None or isinstance(ended.value, _Stored):
                 return ended
             awaitable = ended.value
-            function = lambda: awaitable  # noqa: E731
+            function = lambda: awaitable  # noqa: E731 (a `def` would redefine the variable)
         task = asyncio.current_task()
         assert task is not None
         cancellations = task.cancelling()

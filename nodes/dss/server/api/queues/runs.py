@@ -17,7 +17,7 @@ from dss.base.journals import (
 )
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, HEADERS_MAX
 from dss.base.task_formats import RESULTS_PREFIX
-from dss.base.task_ids import ID_HEADER, KIND_HEADER, RETRY_HEADER, WORKFLOW, parse_kind
+from dss.base.task_ids import ID_HEADER, KIND_HEADER, OWN_FRAMEWORKS, RETRY_HEADER, parse_kind
 from dss.server.api.common.callers import Caller
 from dss.server.api.common.permissions import Permission, Requirement
 from dss.server.api.common.requests import check_name
@@ -182,7 +182,7 @@ def _child_of(service: QueueService, new: NewChild, position: int) -> Child:
         name: text for name, text in (new.headers or {}).items() if name not in _NODE_HEADERS
     }
     kind = parse_kind(headers.get(KIND_HEADER, ""))
-    if kind is None or kind.framework not in ("worker", WORKFLOW) or len(headers) > HEADERS_MAX:
+    if kind is None or kind.framework not in OWN_FRAMEWORKS or len(headers) > HEADERS_MAX:
         raise Invalid(
             f"field '{prefix}headers': a child needs the header {KIND_HEADER} of a Worker's task "
             f"or workflow, and can have {HEADERS_MAX - 1} others",

@@ -1,7 +1,7 @@
 """A leader's work for the workflows of its partition. See docs/internals/workflows.md.
 
 A courier sends and cancels the children of the partition's gathers, reports the outcomes of its
-links, and archives its ended runs. Each job reads the replicated state anew, so a job can be
+links, and archives its ended runs. Each job reads the replicated state again, so a job can be
 repeated or lost. A new leader's courier starts with a scan of all runs and links.
 """
 
