@@ -62,6 +62,7 @@ def remove_names(platform: str) -> None:
                 vars(importlib.import_module(module)).pop(name, None)
     if hasattr(os, "process_cpu_count"):  # Linux's version calls `sched_getaffinity`.
         os.process_cpu_count = os.cpu_count
+    vars(sys.modules["tempfile"])["_O_TMPFILE_WORKS"] = False
     if platform == "windows":
         _remove_unix_features()
 

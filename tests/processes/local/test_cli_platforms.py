@@ -69,9 +69,10 @@ def test_windows__commands_that_need_a_node_point_to_docker_and_wsl(command: str
 @pytest.mark.smoke
 @pytest.mark.slow
 def test_macos__dss_up_runs_every_role_and_keeps_its_data(tmp_path: Path) -> None:
-    # Every Python process that `dss up` starts imports this module first.
+    # Every Python process that `dss up` starts imports this module first. It imports the modules
+    # that need the real `sys.platform` to load.
     (tmp_path / "sitecustomize.py").write_text(
-        "import ctypes, os, pathlib, sys, urllib.request, other_platforms\n"
+        "import ctypes, os, pathlib, sys, urllib.request, zoneinfo, other_platforms\n"
         "other_platforms.remove_names('macos')\n"
         "sys.platform = 'darwin'\n"
         "pathlib.Path(__file__).with_name(os.environ.get('NODE_ID', 'up')).touch()\n"

@@ -3,7 +3,15 @@
 import { Facts, nameLink } from "../components.js";
 import { ago, bytes, dateTime, duration, withoutOverrides } from "../format.js";
 import { html } from "../preact.js";
-import { bodyText, dueOf, errorText, frameworkName, isRun, isUnfinished, stateBadge } from "./rows.js";
+import {
+  bodyText,
+  dueOf,
+  errorText,
+  frameworkName,
+  isRun,
+  isUnfinished,
+  stateBadge,
+} from "./rows.js";
 import { taskLink, timeline } from "./timeline.js";
 
 const NOT_SHOWN = "Not shown, because the message is large, not JSON or no longer stored";

@@ -10,7 +10,15 @@
 //                 many it has succeeded, and what has happened to the others or needs attention
 
 import { path, queues, withRetries } from "../api.js";
-import { dueOf, holderOf, isDeadLetter, isRun, isUnfinished, MESSAGE_ID, taskIdOf } from "./rows.js";
+import {
+  dueOf,
+  holderOf,
+  isDeadLetter,
+  isRun,
+  isUnfinished,
+  MESSAGE_ID,
+  taskIdOf,
+} from "./rows.js";
 
 const BATCH = 100;
 const route = (row, rest) => `${path`queues/${holderOf(row)}`}/${rest}`;
