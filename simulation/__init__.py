@@ -21,6 +21,7 @@ It runs the real Raft implementation, WAL and state machines on a simulated netw
 * `queueing/`: the queue workload
 * `backups/`: a simulation of backups while jobs move between partitions
 * `workflows/`: a simulation of workflows whose children are in other partitions
+* `schedules.py`: a simulation of stored schedules with two runners at once
 * `moving/`: a simulation of partitions that move between queue nodes
 * `cache/`: explores the interleavings of events on a few cache nodes
 * `sequences/`: generated sequences of faults, and the availability rule

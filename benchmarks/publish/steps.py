@@ -25,6 +25,7 @@ STEPS = {
     "fair": f"flow_control --only fair {ROUNDS}",
     "history": "task_history --only throughput --rounds 5 --seconds 2",
     "outbox": "outbox --only latency,throughput --samples 11 --rounds 5 --seconds 1",
+    "workflows": "workflows --runs 300000",
     "disk-3": "locks --only= --sync-delay-ms 3 --seconds 2",
     "disk-8": "locks --only= --sync-delay-ms 8 --seconds 2",
     "load": "load --only overload-lock,overload-queue,overload-cache,scale-cache,scale-queue",
@@ -42,8 +43,8 @@ PROGRAMS = {
 }
 """The programs that the steps run, and the commands that install them."""
 PACKAGES = (
-    "aio_pika", "aiomcache", "cachebox", "celery", "django", "dramatiq", "grpc", "matplotlib",
-    "nats", "procrastinate", "psycopg",
+    "aio_pika", "aiomcache", "cachebox", "celery", "dbos", "django", "dramatiq", "grpc",
+    "matplotlib", "nats", "procrastinate", "psycopg",
 )  # fmt: skip
 VERSION_COMMANDS = {
     "etcd": "etcd --version",
@@ -93,7 +94,8 @@ def describe_setup() -> dict[str, str]:
     model = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
     processor = model[1] if model else platform.machine()
     systems = [f"{name} {_version(command)}".strip() for name, command in VERSION_COMMANDS.items()]
-    systems += [f"redis-py {version('redis')}", f"procrastinate {version('procrastinate')}"]
+    libraries = {"redis-py": "redis", "procrastinate": "procrastinate", "DBOS": "dbos"}
+    systems += [f"{name} {version(package)}" for name, package in libraries.items()]
     return {
         "Date": datetime.now(UTC).date().isoformat(),
         "Machine": f"One Linux machine with {os.cpu_count()} cores ({processor})",

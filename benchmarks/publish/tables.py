@@ -1,6 +1,7 @@
 """Build the published tables from the results of a run. A table's first row is its header."""
 
 from collections.abc import Callable
+from operator import truediv
 from statistics import median
 
 from benchmarks.flow_control import TENANT_LOADS
@@ -105,6 +106,17 @@ def outbox(results: Results) -> Table:
     return rows
 
 
+def workflows(results: Results) -> Table:
+    found = results["workflows"].found
+    rows = [["measure", "DSS", "DBOS", "DSS / DBOS"]]
+    for title, rates in found["per_s"].items():
+        ratio = median(map(truediv, rates["dss"], rates["dbos"], strict=True))
+        medians = [f"{median(rates[system]):,.0f}" for system in ("dss", "dbos")]
+        rows.append([title, *medians, f"{ratio:.1f}"])
+    runs, peak_mib = found["waiting"]["runs"], found["waiting"]["peak_mib"]
+    return [*rows, [f"peak memory with {runs:,} waiting runs", f"{peak_mib:.0f} MiB", "", ""]]
+
+
 def cache(results: Results) -> Table:
     result, loads = results["caches"], ("get-1", "get-64", "put-64")
 
@@ -193,6 +205,7 @@ PERFORMANCE: dict[str, Callable[[Results], Table]] = {
     "backlog": backlog,
     "fair queues": fair_queues,
     "outbox": outbox,
+    "workflows": workflows,
     "cache": cache,
     "features": features,
     "slow disks": slow_disks,

@@ -41,7 +41,8 @@ class Facts:
 
     successes: dict[str, Address] = field(default_factory=dict)
     """By task id."""
-    steps: set[tuple[Address, str]] = field(default_factory=set)
+    steps: set[tuple[Address | str, str]] = field(default_factory=set)
+    """By task id, or by address in the queue whose deletion removes its journals."""
     signals: set[tuple[Address, str]] = field(default_factory=set)
     results: dict[str, Any] = field(default_factory=dict)
     """What the root runs have returned, by path. A cancelled one has None."""
@@ -209,8 +210,9 @@ class Execution:
             value = own[0].value
         await self._write(Step(action.name, "step", "succeeded", value))
         # Only the lease holder gets here, so it has read every step that was recorded before.
-        assert (self._address, action.name) not in self._facts.steps, "a recorded step ran again"
-        self._facts.steps.add((self._address, action.name))
+        fact = self._address if self._queue == "doomed" else self._headers[ID_HEADER], action.name
+        assert fact not in self._facts.steps, "a recorded step ran again"
+        self._facts.steps.add(fact)
         return json.loads(value)
 
     async def _clean_up(self) -> None:

@@ -50,6 +50,7 @@ def _nothing(*_):
 BUGS = {
     "no fence": ["twice|no progress", (WorkflowStore, "lowest_fence", lambda *_: 0)],
     "a retry ignores dead letters": ["twice", (Children, "_adopt", lambda *_: False)],
+    "a cancelled child starts again": ["ran again", (Children, "_continue_runs", _nothing)],
     "a wake-up is lost": ["no progress", (Parents, "_suspend", _suspend_whatever_has_happened)],
     "any receipt writes": [
         "journal_changed|ran again",

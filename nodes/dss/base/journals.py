@@ -54,6 +54,10 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="entry", t
     """When the entry was recorded, in ms. The node sets it."""
 
 
+CONTINUED: Final = Step("dss:continued", "note", "succeeded")
+"""The partition adds this to the journal of an ended child that its parent has sent again."""
+
+
 class Signal(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="entry", tag="signal"):
     """A value that was sent to the run."""
 

@@ -15,6 +15,7 @@ from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
 from helpers.processes.dss_up import request
+from helpers.processes.fault_growing_cluster import GrowingCluster
 from helpers.processes.nodes import NodeProcesses
 from helpers.waiting import wait_until
 
@@ -111,6 +112,33 @@ def test_killed_leaders__send_no_run_twice_and_every_schedule_continues(tmp_path
             runs = [int(task_id[:12], 16) // 2_000 for task_id in ids]
             assert len(set(runs)) == len(runs) >= 4
             assert ids[-1] == paused[name].last_task_id
+
+
+def test_partitions_move_to_another_node__every_schedule_continues(tmp_path):
+    nodes = GrowingCluster(tmp_path, {})
+    try:
+        nodes.start()
+        with sync.connect(nodes.endpoints()) as client:
+            client.queue("jobs").create(partitions=6)
+            worker, report = reporting(client, "jobs")
+            for name in map(str, range(30)):
+                worker.schedules.set(name, report.prepare(name), EVERY_SECOND)
+            nodes.grow(4)
+            nodes.members("add", "queue-4")
+            nodes.members("remove", "queue-1")
+            # Each partition now needs the new node for its quorum.
+            nodes.kill("queue-1")
+            nodes.kill("queue-2")
+            before = [one.last_run_at for one in worker.schedules.list()]
+            assert len(before) == 30
+
+            def have_all_run():
+                now = [one.last_run_at for one in worker.schedules.list()]
+                return all(map(ne, now, before, strict=True))
+
+            wait_until("all have run", have_all_run, 60)
+    finally:
+        nodes.stop(signal.SIGKILL)
 
 
 def test_backup__restores_the_schedules_of_a_cluster_and_of_one_queue(shared, dss, tmp_path):

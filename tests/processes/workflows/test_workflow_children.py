@@ -139,6 +139,53 @@ def test_full_node__takes_the_slot_from_a_gather_until_other_tasks_have_run(lab,
     assert flow.result(run_id) == "child"
 
 
+@all_workers
+def test_redrive__continues_the_runs_that_a_failure_has_cancelled(lab):
+    @lab.task
+    def check():
+        if "fixed" not in lab.log:
+            raise ValueError("bad order")
+
+    @lab.workflow(name="pay")
+    async def pay(run) -> str:
+        await run.step("charge", lab.note, "charge")
+        await run.sleep("settle", HOUR)
+        return await run.signal("receipt", type=str)
+
+    @lab.workflow(name="book")
+    async def book(run) -> str:
+        await run.step("reserve", lab.note, "reserve")
+        return await run.child("pay", pay.prepare())
+
+    @lab.workflow(name="gate")
+    async def gate(run):
+        await run.sleep("gate", HOUR)
+        await run.child("check", check.prepare())
+
+    @lab.workflow
+    async def flow(run) -> list:
+        return await run.gather("all", [book.prepare(), gate.prepare()])
+
+    def first_child(run_id):
+        return next(
+            one for one in lab.queue.status(run_id).steps[-1].children.sample if not one.index
+        )
+
+    run_id = flow.send()
+    lab.drain()
+    book_id = first_child(run_id).id
+    pay.signal(first_child(book_id).id, "receipt", "paid")
+    for _ in range(2):
+        lab.drain(check=False, timers=["gate"])
+        assert [lab.queue.status(one).state for one in (run_id, book_id)] == ["failed", "cancelled"]
+        lab.queue.redrive(flow.status(run_id).id)
+    lab.note("fixed")
+    lab.drain(timers=["settle"])
+    assert flow.result(run_id) == ["paid", None]
+    assert lab.log == ["reserve", "charge", "fixed"]
+    assert lab.steps(book_id) == {"reserve": "succeeded", "pay": "succeeded"}
+
+
 def test_first_failure__cancels_the_others__and_a_redrive_sends_only_those(lab):
     @lab.task
     def work(number: int) -> int:
@@ -391,6 +438,26 @@ def test_cancellation__reaches_the_descendants__and_each_run_cleans_up(lab):
     assert flow.status(run_id).state == "cancelled"
     assert lab.log == ["before", "inner", "outer", "released"]
     assert lab.steps(run_id)["inner"] == "cancelled"
+
+
+def test_cancellation__between_the_attempts_of_the_first_step__cleans_up(lab):
+    def upload():
+        lab.note("half an upload")
+        raise ConnectionError
+
+    @lab.workflow(pause=HOUR, pause_max=HOUR)
+    async def flow(run):
+        try:
+            await run.step("upload", upload)
+        except RunCancelled:
+            await run.step("clean up", lab.note, "cleaned")
+
+    run_id, unstarted = flow.send(), flow.with_options(delay=HOUR).send()
+    lab.drain(check=False, delayed=False)
+    flow.cancel(run_id, wait=0)
+    assert flow.cancel(unstarted, wait=0).state == "cancelled"
+    lab.drain(check=False)
+    assert (flow.status(run_id).state, lab.log) == ("cancelled", ["half an upload", "cleaned"])
 
 
 @all_workers

@@ -49,6 +49,10 @@ CURVE = {"capacity_per_s": 10, "steps": {3.0: {"goodput_per_s": 7, "p99_ms": 1}}
 FOUND = {
     "backlog": {"columns": queue_backlog.COLUMNS, "rows": [["7"] * len(queue_backlog.COLUMNS)]},
     "outbox": {"latency_ms": SAMPLES, "tasks_per_s": {1: SAMPLES, 100: SAMPLES}},
+    "workflows": {
+        "per_s": {"steps/s": {"dss": [2], "dbos": [1]}},
+        "waiting": {"runs": 1, "peak_mib": 1},
+    },
     "disk-3": {"commit": COMMIT | {"sync_delay_ms": 3.0}},
     "disk-8": {"commit": COMMIT | {"sync_delay_ms": 8.0}},
     "load": {

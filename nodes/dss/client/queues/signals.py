@@ -12,6 +12,15 @@ from dss.client.queues.requests import QueueRequests
 from dss.client.typed_values import codec
 
 
+def check_name(name: str, subject: str, error: type[Invalid]) -> None:
+    """Raise `error` unless a text can be the name of a step or a signal."""
+    if not (isinstance(name, str) and 0 < len(name) <= STEP_NAME_CHARS_MAX and name.isprintable()):
+        raise error(
+            f"a {subject}'s name is a string of 1 to {STEP_NAME_CHARS_MAX} printable characters, "
+            f"not {name!r:.60}"
+        )
+
+
 def signal_arguments(name: str, value: Any, dedup_id: str | None) -> dict[str, Any]:
     """Return the arguments of `run.signal`, except those that name the run.
 
@@ -19,11 +28,7 @@ def signal_arguments(name: str, value: Any, dedup_id: str | None) -> dict[str, A
         Invalid, TooLarge: no workflow could receive the signal as it was sent.
         TypeError, ValueError: the value has no JSON form.
     """
-    if not (isinstance(name, str) and 0 < len(name) <= STEP_NAME_CHARS_MAX and name.isprintable()):
-        raise Invalid(
-            f"a signal's name is a string of 1 to {STEP_NAME_CHARS_MAX} printable characters, "
-            f"not {name!r:.60}"
-        )
+    check_name(name, "signal", Invalid)
     text, hints = codec.encode_untyped(value)
     if hints is not None and hints.refusal:
         raise Invalid(f"signal {name!r}: its value would arrive changed: {hints.refusal}")

@@ -25,7 +25,7 @@ from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
 from dss.client.worker.workflows.blocking_run import Run
-from dss.client.worker.workflows.workflow import WorkflowBase, without_run
+from dss.client.worker.workflows.workflow import WorkflowBase
 
 
 class BlockingClient(Protocol):
@@ -241,17 +241,7 @@ class Worker(WorkerBase[BlockingClient]):
         self, name: str, *, convert: bool = True, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[Concatenate[Run, P], R]], Workflow[P, R]]:
         """Return a decorator that registers a function as the workflow `name`."""
-        queue = options.pop("queue", None)
-        retry_policy = RetryPolicy.of(name, convert=convert, **options)  # type: ignore[misc]
-        send_options = {} if queue is None else {"queue": queue}
-
-        def add(function: Callable[Concatenate[Run, P], R]) -> Workflow[P, R]:
-            function_of_task: Callable[P, R] = without_run(name, function)
-            workflow = Workflow(name, function_of_task, retry_policy, self, **send_options)
-            self.add(workflow)
-            return workflow
-
-        return add
+        return Workflow._decorator(self, name, convert=convert, **options)
 
     def send_many(self, calls: Iterable[PreparedCall]) -> list[str]:
         """Enqueue calls from `Task.prepare` in batches, and return their ids in the same order."""

@@ -7,7 +7,14 @@ from typing import Any, Final, Self
 import msgspec
 
 from dss.base.errors import Invalid, NotFound
-from dss.base.task_ids import OUTBOX_ORIGIN, TaskKind, fitting_name, new_task_id, queue_tag
+from dss.base.task_ids import (
+    OUTBOX_ORIGIN,
+    WORKFLOW,
+    TaskKind,
+    fitting_name,
+    new_task_id,
+    queue_tag,
+)
 from dss.client.checks import Duration, check_wait
 from dss.client.client import Client
 from dss.client.json_text import json_text
@@ -57,7 +64,7 @@ class SendableTask[**P, R](TaskBase[P, R]):
         super().__init__(name, function, retry_policy, may_await=may_await)
         self._default = worker
         self.result_ttl_ms = round(1_000 * (retry_policy.result_ttl or 0))
-        framework: Any = "workflow" if self.is_workflow else worker._framework
+        framework: Any = WORKFLOW if self.is_workflow else worker._framework
         self._kind = TaskKind(framework, self.result_ttl_ms, fitting_name(name)).header
         self._set_options(options)
 

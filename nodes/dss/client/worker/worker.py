@@ -46,7 +46,7 @@ from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.stored_schedules import Schedules
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, RetryPolicy
 from dss.client.worker.thread_sends import BlockingInThreads, BlockingSendMany, WorkerLoop
-from dss.client.worker.workflows.workflow import WorkflowBase, without_run
+from dss.client.worker.workflows.workflow import WorkflowBase
 
 
 class Task[**P, R](SendableTask[P, R]):
@@ -370,17 +370,7 @@ class Worker(LifespanWorker):
         options are those of `task`. Each step has all the `retries`. `timeout` limits each
         execution between two waits, and never includes the waiting.
         """
-        queue = options.pop("queue", None)
-        retry_policy = RetryPolicy.of(name, convert=convert, **options)  # type: ignore[misc]
-        send_options = {} if queue is None else {"queue": queue}
-
-        def add(function: Callable[Concatenate[Any, P], R]) -> Workflow[P, R]:
-            function_of_task: Callable[P, R] = without_run(name, function)
-            workflow = Workflow(name, function_of_task, retry_policy, self, **send_options)
-            self.add(workflow)
-            return workflow
-
-        return add
+        return Workflow._decorator(self, name, convert=convert, **options)
 
     async def send_many(self, calls: Iterable[PreparedCall]) -> list[str]:
         """Enqueue calls from `Task.prepare` in batches, and return their ids in the same order.

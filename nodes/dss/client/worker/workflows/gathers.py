@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from dss.base.errors import DssError, Forbidden, Invalid
+from dss.base.errors import DssError, Invalid
 from dss.base.journals import ChildOutcome, GatherState, RunState, Step
 from dss.base.limits import BATCH_ITEMS_MAX, GATHER_CHILDREN_MAX
 from dss.base.task_formats import CANCELLED_REASON
@@ -232,11 +232,6 @@ class Gather(Operation):
                     else:
                         worker._on_queue_created(name)
                         continue
-            if isinstance(response, Forbidden):
-                response = Forbidden(
-                    f"gather {self.name!r} needs queue.send on {', '.join(tasks):.200}, and for "
-                    f"the results queue.receive, or cache.read on dss/results/QUEUE/: {response}"
-                )
             if isinstance(response, DssError) and response.code == "queue_full":
                 # Earlier children free the space, and may need this slot to do so.
                 self._execution.fail_attempt(Snooze(FULL_NODE_DELAY_S))

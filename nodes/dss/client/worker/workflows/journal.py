@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.journals import ChildOutcome, GatherState, Outcomes, Signal, Step
+from dss.base.journals import CONTINUED, ChildOutcome, GatherState, Outcomes, Signal, Step
 from dss.base.task_states import TaskState
 
 RUN_CANCELLED: Final = "the run was cancelled"
@@ -133,6 +133,12 @@ class Journal:
         if note.name == _DEFERRAL_NOTE:
             deferral = msgspec.json.decode(note.value or "", type=DeferralNote)
             self.deferral = deferral if deferral.redrives == self.redrives else None
+        elif note.name == CONTINUED.name:
+            for name, step in list(self.steps.items()):
+                # The end of the run has cancelled the children of a waiting gather.
+                is_cut_short = step.type == "gather" and step.state == "waiting"
+                if is_cut_short or (step.state == "cancelled" and step.error == RUN_CANCELLED):
+                    del self.steps[name]
         elif note.name == _FAILURE_NOTE:
             failure = msgspec.json.decode(note.value or "", type=FailureNote)
             if failure.redrives < self.redrives:

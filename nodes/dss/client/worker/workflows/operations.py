@@ -5,7 +5,8 @@ from abc import ABC, abstractmethod
 from typing import Any, ClassVar, Final, NoReturn
 
 from dss.base.journals import RunState, Step, StepState, StepType
-from dss.base.limits import REASON_CHARS_MAX, RUN_STEPS_MAX, STEP_NAME_CHARS_MAX
+from dss.base.limits import REASON_CHARS_MAX, RUN_STEPS_MAX
+from dss.client.queues.signals import check_name
 from dss.client.worker.workflows.errors import InvalidStep, RunCancelled, Suspended, Unreadable
 from dss.client.worker.workflows.execution import Execution
 from dss.client.worker.workflows.journal import ABANDONED, RUN_CANCELLED
@@ -21,15 +22,6 @@ _REMEDY: Final = (
 
 class _Cancellation(Exception):
     """The run's cancellation has reached a parked call."""
-
-
-def check_name(name: str, subject: str = "step") -> None:
-    """Raise InvalidStep unless a text can be the name of a step or a signal."""
-    if not (isinstance(name, str) and 0 < len(name) <= STEP_NAME_CHARS_MAX and name.isprintable()):
-        raise InvalidStep(
-            f"a {subject}'s name is a string of 1 to {STEP_NAME_CHARS_MAX} printable characters, "
-            f"not {name!r:.60}"
-        )
 
 
 def check_outside_step() -> None:
@@ -97,7 +89,7 @@ class Operation(ABC):
 
     def _claim_name(self) -> None:
         names = self._execution.names
-        check_name(self.name)
+        check_name(self.name, "step", InvalidStep)
         if self.name in names:
             raise InvalidStep(
                 f"two steps of this run are called {self.name!r}: give each its own name, as in "

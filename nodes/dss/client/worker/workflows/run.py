@@ -7,11 +7,13 @@ from typing import Any, Literal, overload
 from uuid import UUID
 
 from dss.client.checks import Duration
+from dss.client.queues.signals import check_name
 from dss.client.worker.errors import TaskFailed
 from dss.client.worker.prepared_calls import PreparedCall
+from dss.client.worker.workflows.errors import InvalidStep
 from dss.client.worker.workflows.execution import Execution
 from dss.client.worker.workflows.gathers import Gather
-from dss.client.worker.workflows.operations import Operation, check_name, check_outside_step
+from dss.client.worker.workflows.operations import Operation, check_outside_step
 from dss.client.worker.workflows.steps import FunctionStep
 from dss.client.worker.workflows.waits import SignalWait, Sleep
 
@@ -32,7 +34,7 @@ class RunBase:
 
         A step can run twice before it is recorded. Pass the key to a service that deduplicates.
         """
-        check_name(step)
+        check_name(step, "step", InvalidStep)
         digest = blake2b(f"{self.id} {step}".encode(), digest_size=16).digest()
         return str(UUID(bytes=digest, version=4))
 

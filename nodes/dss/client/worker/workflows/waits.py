@@ -12,13 +12,14 @@ import msgspec
 from dss.base.errors import Invalid
 from dss.base.journals import Signal, Step
 from dss.client.checks import Duration, check_seconds
+from dss.client.queues.signals import check_name
 from dss.client.queues.task_logs import label_of, log_task
 from dss.client.typed_values import codec
 from dss.client.typed_values.conversion import check_type, is_plain_type
 from dss.client.typed_values.reflection import declared_by
 from dss.client.worker.workflows.errors import InvalidStep, SignalTimeout, Unreadable
 from dss.client.worker.workflows.execution import Execution
-from dss.client.worker.workflows.operations import Operation, check_name
+from dss.client.worker.workflows.operations import Operation
 from dss.client.worker.workflows.steps import SLOW_TEXT_CHARS
 
 TIMEOUT_MS_MAX: Final = 100 * 366 * 24 * 3_600_000
@@ -104,7 +105,7 @@ class SignalWait(_Wait):
     ) -> None:
         timeout_ms = None if timeout is None else _timeout_ms("timeout", timeout)
         super().__init__(execution, signal if step is None else step, timeout_ms)
-        check_name(signal, "signal")
+        check_name(signal, "signal", InvalidStep)
         self._signal = signal
         self._kind = kind
         self._values: dict[int, Any] = {}

@@ -3,11 +3,13 @@
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 from dss.base.errors import Invalid
 from dss.client.signatures import signature_of
+from dss.client.worker.base import WorkerBase
 from dss.client.worker.sending import SendableTask
+from dss.client.worker.tasks import RetryPolicy
 from dss.client.worker.workflows import blocking_run
 from dss.client.worker.workflows.execution import current_execution
 from dss.client.worker.workflows.run import Run
@@ -19,7 +21,7 @@ class _WithoutRun(partial[Any]):
     original: Callable[..., Any]
 
 
-def without_run(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+def _without_run(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the `function` of a workflow's task, or raise Invalid."""
     try:
         signature_of(function).bind_partial(None)
@@ -36,9 +38,24 @@ def without_run(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class WorkflowBase[**P, R](SendableTask[P, R]):
-    """A task whose `function` comes from `without_run`."""
+    """A task whose `function` comes from `_without_run`."""
 
     is_workflow = True
+
+    @classmethod
+    def _decorator(
+        cls, worker: WorkerBase[Any], name: str, *, queue: str | None = None, **options: Any
+    ) -> Callable[[Callable[..., Any]], Self]:
+        """Return the result of `Worker.workflow`."""
+        retry_policy = RetryPolicy.of(name, **options)
+        send_options = {} if queue is None else {"queue": queue}
+
+        def add(function: Callable[..., Any]) -> Self:
+            workflow = cls(name, _without_run(name, function), retry_policy, worker, **send_options)
+            worker.add(workflow)
+            return workflow
+
+        return add
 
     def _entry_point(self) -> Callable[..., Any]:
         return self._execute

@@ -41,7 +41,7 @@ class Cancellations(Partition):
         is_leased = record.state == LEASED
         if self._has_started_run(record):
             if command.leased or not is_leased:
-                self._cancel_run(record)
+                self._cancel_run(queue, record)
         elif not is_leased:
             self._end_cancelled(queue, record, is_deferred=False)
         elif command.leased:
@@ -62,7 +62,7 @@ class Cancellations(Partition):
         for record in _selected(queue, command):
             if self._has_started_run(record) and (command.leased or record.state != LEASED):
                 # Listing it again would interrupt its cleanup.
-                if self._cancel_run(record) and record.state == LEASED:
+                if self._cancel_run(queue, record) and record.state == LEASED:
                     leased[record.sequence] = record.deliveries
             elif record.state == LEASED:
                 leased[record.sequence] = record.deliveries

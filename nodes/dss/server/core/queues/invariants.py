@@ -230,6 +230,8 @@ def check_workflows(store: WorkflowStore, queues: Mapping[str, Queue], backups: 
     counted = store.runs.recount(), store.links.recount()
     assert store.usages.total.memory == sum(usage.memory for usage in counted)
     assert store.usages.total.disk == sum(usage.disk for usage in counted)
+    continued = {run.first_sequence: key for key, run in store.runs.pairs() if run.first_sequence}
+    assert store.continued == continued
     for sequence, run in store.runs.pairs():
         queue = queues.get(run.queue)
         if sequence > 0 and queue is not None and queue.incarnation == run.incarnation:

@@ -70,6 +70,16 @@ def unknown_queue(queue: str) -> Result:
     return problem(404, "unknown_queue", f"queue {queue!r} does not exist in this partition")
 
 
+def is_run(record: Record) -> bool:
+    return record.kind is not None and record.kind.framework == WORKFLOW
+
+
+def _has_had_attempt(record: Record) -> bool:
+    """Return True for a run whose first step may have had effects, even if nothing is recorded."""
+    # The consumer of a lost provisional lease may have started it without saying so yet.
+    return is_run(record) and bool(record.tries or record.lost_leases) and not record.failure.moved
+
+
 class Partition:
     """The queues, totals and timers of one partition. The base class of the command handlers."""
 
@@ -611,9 +621,18 @@ class Partition:
                 self._make_ready(queue, record)
             queue.messages.update(record)
 
-    def _cancel_run(self, record: Record) -> bool:
+    def run_of(self, queue: Queue, record: Record) -> Run:
+        """Return a run for reading only. It has no stored state until its first write or event."""
+        run = self.workflows.runs.get(record.sequence)
+        if run is None:
+            run = Run(queue.name, bytearray(), 0, queue.incarnation, record.task_key or b"")
+            if (link := self.workflows.link_of(queue.name, run.key)) is not None:
+                run.parent = link.parent.queue, link.parent.key
+        return run
+
+    def _cancel_run(self, queue: Queue, record: Record) -> bool:
         """Have a run clean up. Return False if it has been cancelled before."""
-        run = self.workflows.edit_run(record.sequence)
+        run = self.workflows.writable(record.sequence, self.run_of(queue, record))
         if run.is_cancelled:
             return False
         run.is_cancelled = True
@@ -625,7 +644,19 @@ class Partition:
     def _has_started_run(self, record: Record) -> bool:
         """Return True for a run that may need to clean up, so that only a worker can cancel it."""
         run = self.workflows.runs.get(record.sequence)
-        return run is not None and run.writes > 0 and not record.failure.moved
+        if run is not None and (run.writes or run.is_cancelled):
+            return not record.failure.moved
+        # A leased run may still wait in its worker's buffer. The end of its lease shows that.
+        return record.state != LEASED and _has_had_attempt(record)
+
+    def _ends_with_lease(self, queue: Queue, record: Record) -> bool:
+        """Return True if a cancelled lease ends its message. Otherwise have its run clean up."""
+        if not _has_had_attempt(record):
+            return True
+        record.outcome = 0
+        queue.messages.set_column(record.sequence, OUTCOME, 0)
+        self._cancel_run(queue, record)
+        return False
 
     def _end_runs(self, queue: Queue, index: MessageIndex, sequences: Sequence[int]) -> None:
         """End the runs among rows that leave all queues."""

@@ -599,7 +599,7 @@ class Settlements(DeadLetters):
         report: FailureReport | None = None,
     ) -> None:
         """Requeue a message, or dead-letter it if it has used all its delivery attempts."""
-        if record.outcome == CANCELLED:
+        if record.outcome == CANCELLED and self._ends_with_lease(queue, record):
             self._end_cancelled(queue, record, reason, report)
             return
         if record.must_not_rerun:
@@ -637,7 +637,7 @@ class Settlements(DeadLetters):
             queue.messages.set_failure(record.sequence, failure)
 
     def _redeliver(self, queue: Queue, record: Record, delay_ms: int) -> None:
-        if record.outcome == CANCELLED:
+        if record.outcome == CANCELLED and self._ends_with_lease(queue, record):
             queue.messages.update(record)  # The history copies the row, with its attempt count.
             self._end_cancelled(queue, record)
             return

@@ -60,6 +60,8 @@ RUN_BYTES: Final = 768
 """The memory of a decoded run or link, apart from its entries, children and gathers."""
 GATHER_BYTES: Final = 768
 PART_BYTES: Final = 128
+ENDED_RUN_BYTES: Final = 128
+"""An item of `Link.ended_runs`."""
 SERIES_BYTES: Final = 1_024
 """The memory of a queue's ended records of one class, apart from its pages."""
 GROUP_BYTES: Final = 512

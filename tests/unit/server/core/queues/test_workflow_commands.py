@@ -12,6 +12,7 @@ from dss.base.limits import MIB
 from dss.base.task_ids import new_task_id, task_key
 from dss.server.common.internal_limits import PAYLOAD_BUFFER_DIVISOR
 from dss.server.core.queues import commands as c
+from dss.server.core.queues.endings import INTERRUPTED
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import SECRET_MIN
 from dss.server.core.queues.records import key_hash
@@ -124,6 +125,30 @@ def test_task_of_a_worker__becomes_a_run_with_its_first_write__but_no_other_task
     assert signal(bench, own[0])[0] == 200
     bench.ack((own,))
     assert bench.find("by name").is_run
+
+
+@pytest.mark.parametrize("end", ["crash", "failure"])
+def test_run__cancelled_during_its_first_step__is_delivered_for_its_cleanup(end):
+    bench, delivery = started()
+    bench.do(c.CancelTasks("jobs", (delivery[0],)))
+    if end == "failure":
+        bench.do(c.Fail("jobs", (delivery,), 0))
+    bench.wait(2_000)
+    assert record(bench, bench.lease()[0], 0)[1].is_cancelled
+
+
+def test_ended_child__keeps_its_journal_outside_max_bytes__until_its_link_is_closed():
+    bench = TaskBench()
+    send_children(bench, 0, kind=RUN)
+    [delivery] = bench.lease()
+    record(bench, delivery, 0, STEP)
+    bench.ack((delivery,), outcome=INTERRUPTED)
+    bench.do(w.ArchiveRun(delivery[0], b""))
+    workflows = bench.machine.workflows
+    assert (delivery[0] in workflows.runs.items, workflows.usages.total.journals) == (True, 0)
+    bench.do(w.CloseLink(GATHER_ID, PARENT))
+    bench.do(w.ArchiveRun(delivery[0], b""))
+    assert (workflows.memory, len(bench.machine.payloads)) == (0, 0)
 
 
 def test_limits__refuse_the_whole_write(monkeypatch):

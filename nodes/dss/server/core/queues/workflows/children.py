@@ -1,5 +1,6 @@
 """The commands in the partition of a gather's children: sending them, and closing their link."""
 
+from dss.base.journals import CONTINUED
 from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues import endings
@@ -19,6 +20,7 @@ from dss.server.core.queues.workflows import runs
 from dss.server.core.queues.workflows.commands import CloseLink, SendChildren, SweepLink
 from dss.server.core.queues.workflows.parents import BACKUP_RUNNING
 from dss.server.core.queues.workflows.runs import Link
+from dss.server.core.queues.workflows.table import encode
 
 
 class Children(Sends, DeadLetters, Cancellations):
@@ -41,6 +43,9 @@ class Children(Sends, DeadLetters, Cancellations):
             return problem(409, "link_in_use", "the run's original still has these children")
         if command.may_exist and queue and self._has_ending_child(queue, command, known):
             return problem(409, "link_in_use", "a child of the run's original is still cleaning up")
+        ended = self._ended_runs(command, known)
+        if any(map(workflows.is_held, ended.values())):
+            return BACKUP_RUNNING
         link = self._link_for(command)
         if command.round < link.round:
             return 200, Cancelled()
@@ -56,6 +61,8 @@ class Children(Sends, DeadLetters, Cancellations):
             unsent = [at for at in unsent if not self._adopt(queue, keys[at], may_redrive)]
         if command.end_as is None:
             self._send_new(command, unsent)
+            if ended:
+                self._continue_runs(command, [command.indexes[at] for at in unsent], ended)
             return 200, Cancelled()
         for position in unsent:
             workflows.end_child(command.queue, keys[position], command.end_as, command.reason)
@@ -117,6 +124,38 @@ class Children(Sends, DeadLetters, Cancellations):
             SendWithOptions(command.queue, command.incarnation, messages)
         )
         assert status == 200, body
+
+    def _ended_runs(self, command: SendChildren, link: Link | None) -> dict[int, int]:
+        """Return the items of `Link.ended_runs` that a command may continue."""
+        if link is None or not link.ended_runs or command.end_as is not None:
+            return {}
+        indexes = filter(link.ended_runs.__contains__, command.indexes)
+        ended = {index: link.ended_runs[index] for index in indexes}
+        # The deletion of a queue takes the journals with it.
+        return {index: one for index, one in ended.items() if one in self.workflows.runs.items}
+
+    def _continue_runs(self, command: SendChildren, sent: list[int], ended: dict[int, int]) -> None:
+        """Give new children the journals of their earlier messages, so that no step runs again."""
+        workflows, queue = self.workflows, self._queues[command.queue]
+        link = workflows.edit_link(command.gather_id)
+        for index in filter(ended.__contains__, sent):
+            earlier = link.ended_runs.pop(index)
+            record = next(queue.messages.with_key(runs.child_key(command.gather_id, index)))
+            record.uncounted += 1  # A worker reads no journal for a first delivery.
+            queue.messages.update(record)
+            self._mark_as_run(queue.messages, record)
+            run = workflows.pop_run(earlier)
+            run.first_sequence = run.first_sequence or earlier
+            run.queue, run.incarnation = queue.name, queue.incarnation
+            run.ended_at_ms = run.delivery = run.until_ms = 0
+            run.is_cancelled, run.wakes = False, runs.AWAKE
+            run.redrives += 1
+            workflows.add_run(record.sequence, run)
+            self._add_entry(run, runs.STEP, encode(CONTINUED))
+            for name, gather in run.gathers.items():
+                if gather.unfinished:  # The courier may have yet to cancel these children.
+                    workflows.note_parts(record.sequence, name, 0)
+            self.effort += ROW_EFFORT + len(run.gathers)
 
     def has_lost_children(self, link: Link) -> bool:
         """Return True if a link may have unfinished children in a queue that was deleted."""

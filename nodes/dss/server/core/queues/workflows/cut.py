@@ -16,10 +16,10 @@ class WorkflowCut(Partition):
         store = self.workflows
         store.images = {}
         for sequence in [each for each in store.runs.items if not 0 < each <= through]:
-            store.runs.pop(sequence)
+            store.pop_run(sequence)
         for sequence, image in images.runs.items():
             if sequence in store.runs.items:
-                current = store.runs.pop(sequence)
+                current = store.pop_run(sequence)
                 earlier = _unwritten(current) if image is None else store.runs.decode(image)
                 store.add_run(sequence, _with_signals(earlier, current, through))
         for gather_id, image in images.links.items():
@@ -46,7 +46,7 @@ class WorkflowCut(Partition):
 
     def _remove_child(self, sequence: int) -> None:
         if sequence in self.workflows.runs.items:
-            self.workflows.runs.pop(sequence)
+            self.workflows.pop_run(sequence)
         for queue in self._in_use.values():
             if (span := queue.messages.find(sequence)) is not None:
                 self._dequeue(queue, span)

@@ -1,6 +1,6 @@
 """The commands in a run's own partition: its steps, signals and gathers, and its timeline."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -14,12 +14,12 @@ from dss.base.limits import (
     RUN_SIGNALS_MAX,
     RUN_STEPS_MAX,
 )
-from dss.base.task_ids import OWN_FRAMEWORKS, WORKFLOW
+from dss.base.task_ids import OWN_FRAMEWORKS
 from dss.server.core.machine import Result
 from dss.server.core.queues import endings
 from dss.server.core.queues.blocks import EXPIRES, OUTCOME
 from dss.server.core.queues.commands import Release
-from dss.server.core.queues.partition import DONE, ROW_EFFORT, problem, unknown_queue
+from dss.server.core.queues.partition import DONE, ROW_EFFORT, is_run, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.record_store import OPTIONAL
 from dss.server.core.queues.records import LEASED, Record
@@ -54,8 +54,9 @@ NOT_A_RUN: Final = problem(409, "not_a_run", "the task is not a run of a workflo
 _decode_page: Final = msgspec.msgpack.Decoder(OutcomePage).decode
 
 
-def is_run(record: Record) -> bool:
-    return record.kind is not None and record.kind.framework == WORKFLOW
+class LeasedRun(NamedTuple):
+    queue: Queue
+    record: Record
 
 
 def _too_large(limit: str) -> Result:
@@ -72,7 +73,7 @@ class Parents(Settlements):
 
     # --- reads ---------------------------------------------------------------------------
 
-    def leased_run(self, queue: str, delivery: tuple[int, int]) -> tuple[Queue, Record] | Result:
+    def leased_run(self, queue: str, delivery: tuple[int, int]) -> LeasedRun | Result:
         """Return the queue and the row of a run's current delivery, or else the error."""
         holder = self._queues.get(queue)
         if holder is None:
@@ -83,16 +84,7 @@ class Parents(Settlements):
         # A consumer of a dead-letter queue may lack the rights to the run's own queue.
         if record.failure.moved or record.kind is None:
             return NOT_A_RUN
-        return (holder, record) if record.kind.framework in OWN_FRAMEWORKS else NOT_A_RUN
-
-    def run_of(self, queue: Queue, record: Record) -> Run:
-        """Return a run for reading only. It has no stored state until its first write or signal."""
-        run = self.workflows.runs.get(record.sequence)
-        if run is None:
-            run = Run(queue.name, bytearray(), 0, queue.incarnation, record.task_key or b"")
-            if (link := self.workflows.link_of(queue.name, run.key)) is not None:
-                run.parent = link.parent.queue, link.parent.key
-        return run
+        return LeasedRun(holder, record) if record.kind.framework in OWN_FRAMEWORKS else NOT_A_RUN
 
     def state_of(self, run: Run, record: Record, gathers: list[str]) -> RunState:
         return RunState(
@@ -114,20 +106,13 @@ class Parents(Settlements):
             blocked.append(runs.blocked_key(run.queue, record.key))
         return tuple(dict.fromkeys(blocked))
 
-    def _writable(self, sequence: int, run: Run) -> Run:
-        """Return the result of `run_of` for writing."""
-        if sequence in self.workflows.runs.items:
-            return self.workflows.edit_run(sequence)
-        self.workflows.add_run(sequence, run)
-        return run
-
     # --- steps ---------------------------------------------------------------------------
 
     def _record_steps(self, command: RecordSteps) -> Result:
         found = self.leased_run(command.queue, command.delivery)
-        if not isinstance(found[0], Queue):
+        if not isinstance(found, LeasedRun):
             return found
-        queue, record = found[0], found[1]
+        queue, record = found
         run = self.run_of(queue, record)
         names = [command.gather.name] if command.gather else []
         self.effort += ROW_EFFORT * (1 + len(command.steps))
@@ -136,7 +121,7 @@ class Parents(Settlements):
             return 200, msgspec.structs.replace(state, now_ms=run.written_at_ms)
         if (refusal := self._check_write(command, record.sequence, run)) is not None:
             return refusal
-        run = self._writable(record.sequence, run)
+        run = self.workflows.writable(record.sequence, run)
         run.writes += 1
         run.delivery, run.wakes = record.deliveries, runs.AWAKE
         run.written_at_ms = self.unix_clock.unix_ms(self._log_ms)
@@ -234,7 +219,7 @@ class Parents(Settlements):
         if record.outcome == endings.CANCELLED and not run.is_cancelled:
             # The lease was cancelled before the run had a journal. Now the run must clean up.
             queue.messages.set_column(record.sequence, OUTCOME, 0)
-            self._cancel_run(record)
+            self._cancel_run(queue, record)
         self._mark_as_run(queue.messages, record)
         if record.expires_ms:
             queue.messages.set_column(record.sequence, EXPIRES, 0)
@@ -277,7 +262,7 @@ class Parents(Settlements):
         if not self._has_space(holder, run, command.entry.size):
             text = f"the signal would exceed the max_bytes of queue {holder.name!r}: retry later"
             return problem(429, "queue_full", text, retry_after_ms=1_000, resource="max_bytes")
-        run = self._writable(command.sequence, run)
+        run = self.workflows.writable(command.sequence, run)
         run.signal_ids += command.id
         run.events += 1
         self._add_with_value(run, runs.SIGNAL, command.entry)
@@ -304,24 +289,25 @@ class Parents(Settlements):
         workflows, name = self.workflows, command.gather
         if workflows.is_frozen:
             return BACKUP_RUNNING
-        run = workflows.runs.get(command.sequence)
+        sequence = workflows.present_sequence(command.sequence)
+        run = workflows.runs.get(sequence)
         if run is None or name not in run.gathers or run.gather_id(name) != command.gather_id:
             return 200, Reported(is_needed=False)
-        run = workflows.edit_run(command.sequence)
+        run = workflows.edit_run(sequence)
         gather = run.gathers[name]
         was_done = gather.is_done
         accepted = self._accept_outcomes(run, gather, command)
         for children in paged(accepted):
             self._add_entry(run, runs.OUTCOMES, encode(Outcomes(name, gather.round, children, 0)))
         if gather.fail_fast and any(runs.state_of(each) != runs.SUCCEEDED for each in accepted):
-            workflows.cancel_gather(command.sequence, name, gather)
+            workflows.cancel_gather(sequence, name, gather)
         if gather.is_done and not was_done:
             gather.ended_at_ms = self.unix_clock.unix_ms(self._log_ms)
             run.events += 1
             if run.ended_at_ms:
-                workflows.note_ended(command.sequence)
+                workflows.note_ended(sequence)
             elif run.wakes:
-                self._resume_run(command.sequence, run)
+                self._resume_run(sequence, run)
         return 200, Reported(is_needed=not gather.has_succeeded)
 
     def _accept_outcomes(
@@ -361,11 +347,13 @@ class Parents(Settlements):
             workflows.end_run(command.sequence, now_ms, 0)
         elif not run.ended_at_ms:
             return DONE
-        if run.has_unfinished_children:
+        if run.has_unfinished_children or (
+            has_queue and workflows.may_continue(command.sequence, run)
+        ):
             return DONE
         if workflows.is_held(command.sequence):
             return BACKUP_RUNNING
-        self._drop_entries(workflows.runs.pop(command.sequence))
+        self._drop_entries(workflows.pop_run(command.sequence))
         if run.keep_ms and has_queue:
             self._sequence += 1  # No message has this number, so only the key finds the record.
             record = timeline_record(

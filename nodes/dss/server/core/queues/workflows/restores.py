@@ -31,7 +31,9 @@ _decode_gather: Final = msgspec.msgpack.Decoder(tuple[str, Gather]).decode
 
 def fragments_of(run: Run, read: Callable[[int], bytes]) -> Iterator[Fragment]:
     """Yield a run without its parts, which name the partitions and queues of another time."""
-    head = replace(run, entries=bytearray(), size=0, gathers={}, delivery=0, wakes=runs.AWAKE)
+    head = replace(
+        run, entries=bytearray(), size=0, gathers={}, delivery=0, wakes=runs.AWAKE, first_sequence=0
+    )
     yield Fragment(HEAD, encode(head))
     for name, gather in run.gathers.items():
         restored = replace(
@@ -53,7 +55,8 @@ def check_fragment(fragment: Fragment) -> None:
     try:
         if fragment.type == HEAD:
             run = _decode_run(fragment.data)
-            is_valid = len(run.key) == 16 and not (run.entries or run.gathers or run.ended_at_ms)
+            is_bare = not (run.entries or run.gathers or run.ended_at_ms or run.first_sequence)
+            is_valid = len(run.key) == 16 and is_bare
         elif fragment.type == GATHER:
             is_valid = _is_consistent(_decode_gather(fragment.data)[1])
         else:

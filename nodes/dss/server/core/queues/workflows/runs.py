@@ -165,6 +165,8 @@ class Run(Journal, array_like=True, gc=False):
     """When the message has ended, or 0. The run then only awaits its children and its timeline."""
     keep_ms: int = 0
     """How long the timeline is kept after that."""
+    first_sequence: int = 0
+    """If a new message continues the run, the sequence number by which its links know it."""
 
     @property
     def signal_count(self) -> int:
@@ -212,6 +214,8 @@ class Link(Journal, array_like=True, gc=False):
     unfinished: int = 0
     has_failures: bool = False
     """True if any child has ever ended without success, so that the parent may retry it."""
+    ended_runs: dict[int, int] = {}
+    """The sequence numbers of the journals that a retry continues, by the children's indexes."""
 
     @property
     def last_page(self) -> int:
@@ -245,6 +249,10 @@ def blocked_key(queue: str, key_hash: int = 0) -> bytes:
 
 def child_key(gather_id: bytes, index: int) -> bytes:
     return gather_id + index.to_bytes(16 - GATHER_ID_BYTES)
+
+
+def child_index(key: bytes) -> int:
+    return int.from_bytes(key[GATHER_ID_BYTES:])
 
 
 def is_child(kind: TaskKind | None, key: bytes) -> bool:

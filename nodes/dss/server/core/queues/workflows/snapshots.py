@@ -62,6 +62,8 @@ def load(saved: WorkflowsState) -> WorkflowStore:
     for chunk in saved.runs:
         for sequence, run in _decode_runs(chunk):
             store.runs.add(sequence, run)
+            if run.first_sequence:
+                store.continued[run.first_sequence] = sequence
         store.flush()
     for chunk in saved.links:
         for gather_id, link in _decode_links(chunk):

@@ -24,6 +24,7 @@ from dss.server.core.queues.workflows.runs import (
     Link,
     OutcomePage,
     Run,
+    child_index,
     outcome_bytes,
     state_of,
 )
@@ -76,6 +77,7 @@ class WorkflowStore:
         closed: the latest of those, each with the value that `closures` then took.
         forgotten: that value for the last link that has left `closed`.
         images: by the ids of the running backups.
+        continued: the present sequence number of each run that has a `first_sequence`, by that.
         outcomes: the children that the current log entry has ended, by link.
     """
 
@@ -86,6 +88,7 @@ class WorkflowStore:
         self.closures = self.forgotten = 0
         self.closed: dict[bytes, int] = {}
         self.images: dict[str, Images] = {}
+        self.continued: dict[int, int] = {}
         self.outcomes: dict[bytes, list[ChildOutcome]] = {}
         self.has_edits = False
         self.work: Work | None = None
@@ -122,6 +125,20 @@ class WorkflowStore:
     def add_run(self, sequence: int, run: Run) -> None:
         self._before_run_changes(sequence)
         self.runs.add(sequence, run)
+        if run.first_sequence:
+            self.continued[run.first_sequence] = sequence
+
+    def writable(self, sequence: int, run: Run) -> Run:
+        """Start to edit the stored run, or else add `run`."""
+        if sequence in self.runs.items:
+            return self.edit_run(sequence)
+        self.add_run(sequence, run)
+        return run
+
+    def pop_run(self, sequence: int) -> Run:
+        run = self.runs.pop(sequence)
+        self.continued.pop(run.first_sequence, None)
+        return run
 
     def _before_run_changes(self, sequence: int) -> None:
         self.has_edits = True
@@ -152,6 +169,10 @@ class WorkflowStore:
 
     # --- runs ----------------------------------------------------------------------------
 
+    def present_sequence(self, sequence: int) -> int:
+        """Return the key in `runs` of the run that a link's `Parent` names."""
+        return self.continued.get(sequence, sequence)
+
     def note_parts(self, sequence: int, name: str, first: int) -> None:
         """Have the courier send or cancel a gather's parts, from the part `first` on."""
         if self.work is not None:
@@ -173,6 +194,17 @@ class WorkflowStore:
         run.ended_at_ms, run.keep_ms = now_ms, keep_ms
         self.cancel_gathers(sequence, run)
         self.note_ended(sequence)
+        link, index = self.link_of(run.queue, run.key), child_index(run.key)
+        if link is not None and index < len(link.states) and link.states[index] != SUCCEEDED:
+            ended_runs = self.edit_link(run.key[:GATHER_ID_BYTES]).ended_runs
+            if index in ended_runs:  # A rerun has the same id.
+                self.note_ended(ended_runs[index])
+            ended_runs[index] = sequence
+
+    def may_continue(self, sequence: int, run: Run) -> bool:
+        """Return True if an ended run must keep its journal, because its parent may retry it."""
+        link = self.link_of(run.queue, run.key)
+        return link is not None and link.ended_runs.get(child_index(run.key)) == sequence
 
     def note_ended(self, sequence: int) -> None:
         if self.work is not None:
@@ -213,7 +245,7 @@ class WorkflowStore:
     def end_child(
         self, queue: str, key: bytes, state: str, reason: str = "", result: str | None = None
     ) -> None:
-        gather_id, number = key[:GATHER_ID_BYTES], int.from_bytes(key[GATHER_ID_BYTES:])
+        gather_id, number = key[:GATHER_ID_BYTES], child_index(key)
         link = self.edit_link(gather_id)
         if not link.has_queue(queue) or number >= len(link.states):
             return  # A producer has reused a child's id.
@@ -259,7 +291,10 @@ class WorkflowStore:
             self.forgotten = self.closed.pop(next(iter(self.closed)))
         for images in self.images.values():
             images.links.pop(gather_id, None)
-        return self.links.pop(gather_id)
+        link = self.links.pop(gather_id)
+        for sequence in link.ended_runs.values():
+            self.note_ended(sequence)
+        return link
 
 
 def within_limit(outcome: ChildOutcome, stored_bytes: int) -> ChildOutcome:

@@ -19,7 +19,8 @@ class Usage(msgspec.Struct, gc=False):
     disk: int = 0
     journals: int = 0
     """The part of `disk` that counts towards `max_bytes`. Links do not, because their results could
-    hold back the other children of their gather.
+    hold back the other children of their gather. Nor do ended runs, which could hold back the
+    messages that are to continue them.
     """
 
 
@@ -39,7 +40,7 @@ class Usages:
         for usage in (self.total, own):
             usage.memory += sign * memory
             usage.disk += sign * item.size
-            if isinstance(item, Run):
+            if isinstance(item, Run) and not item.ended_at_ms:
                 usage.journals += sign * item.size
         if not own.memory:
             del self.queues[queue]
@@ -118,4 +119,4 @@ def _memory(item: Journal | bytes) -> int:
         gathers = len(item.gathers) * sizes.GATHER_BYTES + 2 * item.children
         return memory + gathers + item.parts * sizes.PART_BYTES + len(item.signal_ids)
     assert isinstance(item, Link)
-    return memory + 2 * len(item.states)
+    return memory + 2 * len(item.states) + len(item.ended_runs) * sizes.ENDED_RUN_BYTES

@@ -190,7 +190,7 @@ class Courier:
             link = machine.workflows.links.get(gather_id) if machine else None
             if link is None or link.round != gather.round or not link.states[part.first]:
                 return False
-            if link.parent.address != (self._machine.partition, sequence):
+            if link.parent.address != (self._machine.partition, run.first_sequence or sequence):
                 return False
         return not gather.is_cancelled
 
@@ -273,7 +273,14 @@ class Courier:
         queue, incarnation = gather.queues[gather.places[part.first]]
         return SendChildren(
             gather_id,
-            Parent(self._machine.partition, sequence, run.queue, run.key, name, blocked),
+            Parent(
+                self._machine.partition,
+                run.first_sequence or sequence,
+                run.queue,
+                run.key,
+                name,
+                blocked,
+            ),
             len(gather.states),
             gather.round,
             fence,
@@ -347,7 +354,9 @@ class Courier:
     def _is_needed(self, link: Link) -> bool:
         """Return True if a replica on this node shows that the parent may still retry."""
         machine = self._partitions.machines.get(link.parent.partition)
-        run = machine.workflows.runs.get(link.parent.sequence) if machine else None
+        if machine is None:
+            return False
+        run = machine.workflows.runs.get(machine.workflows.present_sequence(link.parent.sequence))
         gather = run.gathers.get(link.parent.gather) if run else None
         return gather is not None and not gather.has_succeeded
 
@@ -367,6 +376,9 @@ class Courier:
         run = self._store.runs.get(sequence)
         if run is None or (run.ended_at_ms and run.has_unfinished_children):
             return  # The last report adds the run again.
+        has_queue = self._machine.has_queue(run.queue, run.incarnation)
+        if has_queue and self._store.may_continue(sequence, run):
+            return  # So does the closing of its link.
         if self._store.is_held(sequence):
             raise RemoteError(*BACKUP_RUNNING)
         timeline = b""

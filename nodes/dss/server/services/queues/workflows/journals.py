@@ -16,7 +16,6 @@ from dss.base.limits import MIB
 from dss.base.task_states import TaskState
 from dss.server.core.machine import Result
 from dss.server.core.queues.commands import Delivery
-from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receipts import parse_receipt
 from dss.server.core.queues.workflows import runs
 from dss.server.core.queues.workflows.commands import (
@@ -27,7 +26,7 @@ from dss.server.core.queues.workflows.commands import (
     SignalRun,
     Suspension,
 )
-from dss.server.core.queues.workflows.parents import NOT_A_RUN
+from dss.server.core.queues.workflows.parents import NOT_A_RUN, LeasedRun
 from dss.server.core.queues.workflows.runs import Entry
 from dss.server.services.queues.payloads import PayloadLoader
 from dss.server.services.queues.registry import Registry
@@ -114,9 +113,10 @@ class Journals:
             return None
         if (machine := partitions.machines.get(partition)) is None:
             return None
-        holder, record = machine.leased_run(queue, delivery)
-        if not isinstance(holder, Queue):
-            return _Read(None, holder, record)  # type: ignore[arg-type]
+        found = machine.leased_run(queue, delivery)
+        if not isinstance(found, LeasedRun):
+            return _Read(None, *found)
+        holder, record = found
         run = machine.run_of(holder, record)
         entries, position = _page_of(run, after)
         has_more = position < run.entry_count
