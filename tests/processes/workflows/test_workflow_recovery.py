@@ -122,9 +122,7 @@ def jobs(tmp_path):
         yield jobs
 
 
-@pytest.mark.parametrize(
-    "queues", [(ROOT_QUEUE,), (*CHILD_QUEUES, ROOT_QUEUE), QUEUES], ids=" then ".join
-)
+@pytest.mark.parametrize("queues", [(ROOT_QUEUE,), QUEUES], ids=" then ".join)
 def test_deleted_queues_are_restored__their_runs_continue(jobs, queues):
     backup, length = back_up(jobs)
     jobs.kill_worker()
@@ -135,8 +133,27 @@ def test_deleted_queues_are_restored__their_runs_continue(jobs, queues):
     jobs.return_to(length)
     jobs.start_worker()
     jobs.finish()
-    # An unfinished child may be sent again, and then starts with an empty journal.
-    assert [line for line in jobs.repeated_steps() if jobs.program.owns(line.name)] == []
+    # A child that has ended since the backup, and is not restored, starts with an empty journal.
+    repeated = jobs.repeated_steps()
+    assert [one for one in repeated if queues == QUEUES or jobs.program.owns(one.name)] == []
+
+
+def test_children_are_restored_before_their_parents__they_wait_and_repeat_no_step(jobs):
+    backup, length = back_up(jobs)
+    jobs.kill_worker()
+    for name in QUEUES:
+        assert jobs.client.queue(name).delete()
+    reports = [
+        succeeding(jobs.nodes, "queue", "restore", name, "--from", backup) for name in CHILD_QUEUES
+    ]
+    jobs.return_to(length)
+    held = sum(report["held_children"] for report in reports)
+    stats = [jobs.client.queue(name).stats() for name in CHILD_QUEUES]
+    assert (held > 0, sum(one["ready"] for one in stats)) == (True, 0)
+    succeeding(jobs.nodes, "queue", "restore", ROOT_QUEUE, "--from", backup)
+    jobs.start_worker()
+    jobs.finish()
+    jobs.assert_steps_recorded_once()
 
 
 def test_queue_is_restored_under_another_name__the_copies_and_the_originals_finish(jobs):

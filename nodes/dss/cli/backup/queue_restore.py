@@ -50,8 +50,10 @@ class _Sent(NamedTuple):
 
 def restore(args: argparse.Namespace) -> int:
     """Restore one queue from a backup into the running cluster."""
-    saved = SavedQueue(open_backup(args.source), args.queue)
-    name, backup = args.target or args.queue, saved.manifest.name
+    name = args.target or args.queue
+    # No parent looks for its children in a queue with another name.
+    saved = SavedQueue(open_backup(args.source), args.queue, holds_children=name == args.queue)
+    backup = saved.manifest.name
     restore_id = digest(f"{backup}\0{args.queue}".encode())[:32]
     target = TargetQueue(connect.http_client(args), name, restore_id, args.wait)
     _check_empty(name, target.status(), args)
@@ -88,6 +90,7 @@ def restore(args: argparse.Namespace) -> int:
     counts |= {"cancelled": cancelled, "history": history, "history_added": history_added}
     counts |= {"records": records, "records_added": records_added}
     counts |= {"schedules": schedules, "schedules_added": schedules_added}
+    counts |= {"held_children": saved.held_children}
     lines = [
         f"in {backup}: messages {total - dead:,}, dead letters {dead:,}",
         f"restored {added:,} into {name}",
@@ -96,6 +99,11 @@ def restore(args: argparse.Namespace) -> int:
         lines.append(f"skipped {known:,}, which the queue still holds or got earlier")
     if cancelled:
         lines.append(f"skipped {cancelled:,} cancelled since the backup; --as OTHER restores them")
+    if added and saved.held_children:
+        lines.append(
+            f"children of workflows: {saved.held_children:,} wait for their parents, for up to a "
+            "day. Restore the parents' queues too"
+        )
     if history:
         lines.append(f"history: restored {history_added:,} of {history:,} entries")
     if history_added < history and settings.history_ms is not None:

@@ -50,6 +50,8 @@ from dss.server.storage.manifest import Part
 from dss.server.storage.payloads import decode_file
 
 NAMES_LISTED_MAX: Final = 50
+CHILD_HOLD_MS: Final = 24 * 3_600_000
+"""How long a restored child waits for its parent, before it runs without one."""
 
 
 class SavedQueue:
@@ -58,9 +60,16 @@ class SavedQueue:
     Iterating yields the messages, the dead letters and the entries of the history, always in the
     same order, with positions from 1. It verifies each file that it needs, and raises CorruptData
     if one is damaged.
+
+    Args:
+        holds_children: delay the children of workflows until their parents have found them. A child
+            that ended earlier could report to no parent, which would then send it again.
     """
 
-    def __init__(self, folder: Location, name: str) -> None:
+    def __init__(self, folder: Location, name: str, *, holds_children: bool = True) -> None:
+        self._holds_children = holds_children
+        self.held_children = 0
+        """How many children the last iteration has delayed."""
         self.folder = folder
         self.manifest = manifest = read_manifest(folder)
         if manifest.feature_level > FEATURE_LEVEL:
@@ -84,6 +93,7 @@ class SavedQueue:
         """The settings of single keys, which are known after an iteration."""
 
     def __iter__(self) -> Iterator[SavedMessage]:
+        self.held_children = 0
         return self._read_partitions(partial(self._messages, positions=count(1)))
 
     def records(self, after: int) -> Iterator[SavedRecord]:
@@ -165,6 +175,9 @@ class SavedQueue:
                     yield SavedMessage(carrier, machine.partition, 0)
                 if run.wakes:  # Its worker must record the unfinished children again.
                     item, row.visible_at_ms = replace(item, delay_ms=0), 0
+            if self._holds_children and _must_await_parent(machine, queue, row, item.delay_ms):
+                item, row.visible_at_ms = replace(item, delay_ms=CHILD_HOLD_MS), 0
+                self.held_children += 1
             item = replace(item, position=next(positions))
             aliases = islice(queue.tasks.merged.get(row.sequence, ()), BATCH_ITEMS_MAX)
             item = replace(item, aliases=tuple(aliases))
@@ -183,6 +196,15 @@ class SavedQueue:
                 if sequence in payloads:
                     return payloads
         raise ValueError(f"message {sequence} has no payload")
+
+
+def _must_await_parent(machine: QueueMachine, queue: Queue, row: Record, delay_ms: int) -> bool:
+    """Return True for a child that its parent will look for, unless it has its own first delay."""
+    if row.state in (DEAD, ENDED) or ((delay_ms or row.visible_at_ms) and not row.deliveries):
+        return False
+    run = machine.workflows.runs.get(row.sequence)
+    link = machine.workflows.link_of(queue.name, row.task_key)
+    return link is not None and not (run is not None and run.is_cancelled)
 
 
 def _end_cancelled(row: Record, log_ms: int, clock: UnixClock) -> None:

@@ -615,7 +615,11 @@ class Partition:
         run.wakes = AWAKE
         queue = self._queues.get(run.queue)
         record = None if queue is None else queue.messages.get(sequence)
-        if queue is not None and record is not None and record.state in (DELAYED, BEHIND):
+        if queue is not None and record is not None:
+            self._drop_delay(queue, record)
+
+    def _drop_delay(self, queue: Queue, record: Record) -> None:
+        if record.state in (DELAYED, BEHIND):
             record.visible_at_ms = record.not_before_ms = 0
             if record.state == DELAYED:
                 self._make_ready(queue, record)

@@ -246,6 +246,18 @@ def test_inconsistent_fragment__is_refused_before_it_reaches_the_log(change):
         check_fragment(replace(fragments[1], data=encode((name, replace(saved, **change)))))
 
 
+@pytest.mark.parametrize("wall_ms", [None, 1_800_000_000_000])
+def test_restored_child__is_released_by_its_parent__but_keeps_its_own_delay(wall_ms):
+    bench = TaskBench()
+    bench.do(c.SetClock(wall_ms))
+    held, delayed = (runs.child_key(GATHER_ID, index).hex() for index in range(2))
+    sequence = bench.put(held, delay_ms=DAY_MS)
+    bench.put(delayed, delay_ms=30_000)
+    send_children(bench, 0, 1, may_exist=True)
+    assert [delivery[0] for delivery in bench.lease(9)] == [sequence]
+    assert bench.stats()["delayed"] == 1
+
+
 def test_timeline__replaces_the_journal__and_is_no_task():
     bench, delivery = started()
     record(bench, delivery, 0, STEP)

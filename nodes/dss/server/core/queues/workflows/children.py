@@ -1,5 +1,7 @@
 """The commands in the partition of a gather's children: sending them, and closing their link."""
 
+from typing import Final
+
 from dss.base.journals import CONTINUED
 from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
@@ -15,12 +17,16 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.dead_letters import DeadLetters
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, problem
 from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import DELAYED
 from dss.server.core.queues.sends import Sends
 from dss.server.core.queues.workflows import runs
 from dss.server.core.queues.workflows.commands import CloseLink, SendChildren, SweepLink
 from dss.server.core.queues.workflows.parents import BACKUP_RUNNING
 from dss.server.core.queues.workflows.runs import Link
 from dss.server.core.queues.workflows.table import encode
+
+HELD_MS_MIN: Final = 60_000
+"""A child whose delay exceeds its own by less than this is left to its timer."""
 
 
 class Children(Sends, DeadLetters, Cancellations):
@@ -59,6 +65,7 @@ class Children(Sends, DeadLetters, Cancellations):
         if queue is not None and (command.round or command.may_exist):
             may_redrive = command.end_as is None
             unsent = [at for at in unsent if not self._adopt(queue, keys[at], may_redrive)]
+            self._release_held(queue, command, keys)
         if command.end_as is None:
             self._send_new(command, unsent)
             if ended:
@@ -112,6 +119,17 @@ class Children(Sends, DeadLetters, Cancellations):
                 if letters:
                     self._redrive(Redrive(owner.name, (letters[-1],)))
         return next(queue.messages.with_key(key), None) is not None
+
+    def _release_held(self, queue: Queue, command: SendChildren, keys: list[bytes]) -> None:
+        """End the delay that `dss queue restore` has given to children without a link."""
+        for key, item in zip(keys, command.messages, strict=False):
+            if (record := next(queue.messages.with_key(key), None)) is not None:
+                until_ms = record.due_ms if record.state == DELAYED else record.not_before_ms
+                if record.visible_at_ms:
+                    until_ms = record.visible_at_ms - self._wall_offset_ms
+                # That delay is longer than the child's own. A run tolerates a spurious wake-up.
+                if until_ms - self._log_ms > item.delay_ms + HELD_MS_MIN:
+                    self._drop_delay(queue, record)
 
     def _send_new(self, command: SendChildren, positions: list[int]) -> None:
         if not positions:
