@@ -136,6 +136,7 @@ async def fill(worker: Worker, runs_max: int, pid: int) -> dict[str, float]:
         except DssError as error:
             if error.code != "queue_full":
                 raise
+            console.print(f"the node refuses more runs: {error}")
             break
         while (await queue.stats())["delayed"] < waiting + FILL_RUNS:  # noqa: ASYNC110 (no event)
             await asyncio.sleep(0.1)

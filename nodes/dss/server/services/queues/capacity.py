@@ -16,7 +16,8 @@ does not fall reliably when messages are deleted. The RSS corrects that estimate
 
 * If the RSS stays higher than the messages and Raft logs account for, the excess is treated as
   fragmentation and subtracted from the capacity. For example, after a backlog of small messages,
-  Python keeps arenas that large messages cannot use.
+  Python keeps arenas that large messages cannot use. What the logs and the buffered payloads
+  have freed is no such excess, because their own shares cover it, and they will use it again.
 * If the RSS leaves less than the 1/8 for requests free, the node counts as full.
 
 On disk, sends must leave DISK_RESERVE_BYTES free (at most 1/8 of the volume), plus the space to
@@ -139,6 +140,10 @@ class Capacity:
         explain.
         """
         self._unexplained_history = deque([0], maxlen=FRAGMENTATION_REPORTS)
+        self._transient = 0
+        """The memory of the logs and the buffered payloads, including what they have freed but the
+        process has kept.
+        """
         self._largest = ("", "")
         """The queues that use the most memory and the most disk."""
         self._peers: dict[str, Report] = {}
@@ -231,14 +236,18 @@ class Capacity:
         limit, resident = self.resources.memory_limit, self.resources.resident
         logs, requests = self._consensus.log_bytes(), request_budget(limit)
         stored = sum(machine.memory_bytes for machine in machines)
-        spilling = [machine.payloads.memory for machine in machines if machine.can_spill]
+        buffered = sum(machine.payloads.memory for machine in machines if machine.can_spill)
         buffers = log_budget(limit) // PAYLOAD_BUFFER_DIVISOR if has_buffers else 0
         base = NODE_BASE_BYTES + self.resources.reserved + overhead
         budget = self.resources.state_budget - buffers - records.capacity
         capacity = max(STATE_BYTES_MIN, budget) - overhead
-        used = stored - min(buffers, sum(spilling)) + self.largest_copy
+        used = stored - min(buffers, buffered) + self.largest_copy
         used += max(0, logs - log_budget(limit))
-        self._unexplained = max(0, resident - base - logs - stored - records.used)
+        excess = resident - base - (stored - buffered) - records.used
+        # Only the shares of the logs and the buffers can be kept for them.
+        kept = min(self._transient, excess, log_budget(limit) + buffers)
+        self._transient = max(logs + buffered, kept)
+        self._unexplained = max(0, excess - self._transient)
         # A long backup also looks like fragmentation, so this alone never blocks small queues.
         capacity = max(capacity - min(self._unexplained_history), min(capacity, used), MIB)
         return Usage(max(used, capacity - (limit - requests - resident)), capacity)

@@ -246,6 +246,20 @@ def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not():
     run_with_limit(scenario, memory_mib=512)
 
 
+def test_memory_that_a_compacted_log_has_freed__is_no_fragmentation(monkeypatch):
+    async def scenario(world, services):
+        capacity = services[0].capacity
+        for log_mib, resident_mib in [(60, 116), (0, 116), (0, 56), (0, 116)]:
+            monkeypatch.setattr(capacity._consensus, "log_bytes", lambda mib=log_mib: mib * MIB)
+            capacity.resources.resident = resident_mib * MIB
+            await asyncio.sleep(6)
+            capacities_mib.append(capacity.own().memory.capacity // MIB)
+
+    capacities_mib = []
+    run_with_limit(scenario, memory_mib=512)
+    assert capacities_mib == [216, 216, 216, 156]
+
+
 def test_full_node_without_a_replica__messages_without_a_key_go_to_other_partitions():
     async def scenario(world, services):
         await services[0].put("wide", QueueSettings(partitions=8))
