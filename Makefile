@@ -223,7 +223,7 @@ bench-cache: $(VENV)/.installed-bench
 bench-load: $(VENV)/.installed-bench
 	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m benchmarks.load $(ARGS)
 
-# Takes about 25 minutes. benchmarks/README.md lists the servers that it needs.
+# Takes about 45 minutes. benchmarks/README.md lists the servers that it needs.
 bench-publish: $(VENV)/.installed-bench
 	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m benchmarks.publish $(ARGS)
 

@@ -1,6 +1,6 @@
 """Measure all published figures, and rewrite them in the manual and the README.
 
-It takes about 25 minutes on two idle cores. The pages change only once every step has a result. If
+It takes about 45 minutes on two idle cores. The pages change only once every step has a result. If
 a step fails, repeat it with --only. With an empty --only=, the pages get the stored results.
 """
 

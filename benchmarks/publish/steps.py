@@ -25,7 +25,7 @@ STEPS = {
     "fair": f"flow_control --only fair {ROUNDS}",
     "history": "task_history --only throughput --rounds 5 --seconds 2",
     "outbox": "outbox --only latency,throughput --samples 11 --rounds 5 --seconds 1",
-    "workflows": "workflows --runs 300000",
+    "workflows": "workflows",
     "disk-3": "locks --only= --sync-delay-ms 3 --seconds 2",
     "disk-8": "locks --only= --sync-delay-ms 8 --seconds 2",
     "load": "load --only overload-lock,overload-queue,overload-cache,scale-cache,scale-queue",

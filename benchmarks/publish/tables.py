@@ -113,8 +113,7 @@ def workflows(results: Results) -> Table:
         ratio = median(map(truediv, rates["dss"], rates["dbos"], strict=True))
         medians = [f"{median(rates[system]):,.0f}" for system in ("dss", "dbos")]
         rows.append([title, *medians, f"{ratio:.1f}"])
-    runs, peak_mib = found["waiting"]["runs"], found["waiting"]["peak_mib"]
-    return [*rows, [f"peak memory with {runs:,} waiting runs", f"{peak_mib:.0f} MiB", "", ""]]
+    return [*rows, ["waiting runs in a node of 512 MiB", f"{found['waiting']['runs']:,}", "", ""]]
 
 
 def cache(results: Results) -> Table:
