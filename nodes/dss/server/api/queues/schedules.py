@@ -95,6 +95,7 @@ class SchedulesRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 class AllSchedulesRequest(SchedulesRequest, forbid_unknown_fields=True):
     queue_prefix: Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)] = ""
+    due_by_ms: Annotated[int, msgspec.Meta(ge=0, le=2**53)] | None = None
 
 
 class ScheduleView(msgspec.Struct):
@@ -295,7 +296,14 @@ async def _list_all(service: QueueService, route: Route, request: web.Request) -
     caller.authorize(route, args)
     prefixes = caller.prefixes(QUEUE_DESCRIBE, args.queue_prefix)
     entries = [entry for entry in await service.list_queues() if entry.name.startswith(prefixes)]
-    return result_response(200, await _page(service, entries, args, caller))
+    if args.due_by_ms is None:
+        return result_response(200, await _page(service, entries, args, caller))
+    if args.prefix or args.cursor:
+        text = "field 'due_by_ms': it cannot be combined with prefix or cursor"
+        raise Invalid(text, field="due_by_ms")
+    due = await service.schedules.reader.page(entries, "", ("", ""), args.limit, args.due_by_ms)
+    items = [_view(queue, schedule, caller) for queue, schedule in due]
+    return result_response(200, SchedulePage(items, None))
 
 
 _PATH: Final = f"{QUEUE_PATH}/schedule"
@@ -357,7 +365,9 @@ ROUTES: Final = (
     Route(
         id="list_all_schedules", method="GET", path="/v1/queues:schedules",
         handler=_list_all, permission=_ON_QUEUE_PREFIX, bulk_read=True,
-        query={"queue_prefix": "Only the queues whose names start with this text", **_PAGE_QUERY},
+        query={"queue_prefix": "Only the queues whose names start with this text", **_PAGE_QUERY,
+               "due_by_ms": "Only up to `limit` schedules whose next run is due by this Unix time "
+                            "in ms. There is no next page. Excludes `prefix` and `cursor`"},
         query_types=AllSchedulesRequest, response=SchedulePage, errors=(503,),
         summary="List the stored schedules of all queues that the token may describe",
     ),

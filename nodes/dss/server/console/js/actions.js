@@ -115,8 +115,11 @@ export function ActionFeedback() {
   const [dialog, setDialog] = useState(null);
   const [toast, setToast] = useState(null);
   useEffect(() => {
-    requests.addEventListener("dialog", (event) => setDialog(event.detail));
-    requests.addEventListener("toast", (event) => setToast(event.detail));
+    const unmounted = new AbortController();
+    const { signal } = unmounted;
+    requests.addEventListener("dialog", (event) => setDialog(event.detail), { signal });
+    requests.addEventListener("toast", (event) => setToast(event.detail), { signal });
+    return () => unmounted.abort();
   }, []);
   useEffect(() => {
     const timer = toast?.tone === "good" && setTimeout(() => setToast(null), TOAST_MS);

@@ -1,9 +1,13 @@
 // Requests to the cluster, which the serving node forwards (api/http_server/console_proxy.py).
 
-import { useEffect, useState } from "./preact.js";
+import { useEffect, useRef, useState } from "./preact.js";
 
 export const POLL_MS = 3000;
 const READ_TIMEOUT_MS = 12000;
+/** Polled data is outdated once its next read has taken this long. */
+const LATE_MS = 5000;
+/** The same for data that is already old, as after a hidden tab. It only avoids a flicker. */
+const OLD_LATE_MS = 300;
 const EMPTY_PAGES_MAX = 20;
 const RETRY_MS = 15000;
 const RETRY_BACKOFF_MS = 500;
@@ -21,6 +25,12 @@ export class ApiError extends Error {
     this.code = code;
   }
 }
+
+/** True unless the nodes have rejected the request, so that a retry may succeed. */
+export const isTransient = ({ status }) => !status || status === 429 || status >= 500;
+
+/** True if the serving node has found the requested node to be down or cut off. */
+export const isUnreachable = (error) => error?.code === "node_unreachable";
 
 /** The token stays in this tab's session storage, and is sent only in a header. */
 export const token = {
@@ -54,20 +64,25 @@ export function parseJson(text) {
 
 async function send(method, url, body, more) {
   const headers = {};
-  if (token.get()) headers.Authorization = `Bearer ${token.get()}`;
+  const sentToken = token.get();
+  if (sentToken) headers.Authorization = `Bearer ${sentToken}`;
   if (body !== undefined) headers["Content-Type"] = "application/json";
   Object.assign(headers, more);
   const signal = method === "GET" ? AbortSignal.timeout(READ_TIMEOUT_MS) : undefined;
   let response;
   try {
     response = await fetch(url, { method, headers, body, signal });
+    await response.clone().arrayBuffer(); // The connection can also break during the body.
   } catch {
     const outcome = method === "GET" ? "" : " The request may or may not have taken effect.";
     throw new ApiError(0, "offline", `The node that serves this page does not respond.${outcome}`);
   }
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));
-  if (response.status === 401) events.dispatchEvent(new Event("unauthenticated"));
+  // A late response to the previous token must not sign out the current one.
+  if (response.status === 401 && sentToken === token.get()) {
+    events.dispatchEvent(new Event("unauthenticated"));
+  }
   const detail = problem.detail ?? `The server responded with status ${response.status}.`;
   throw new ApiError(response.status, problem.code, detail, problem);
 }
@@ -114,8 +129,8 @@ export async function withRetries(request) {
     try {
       return await request();
     } catch (error) {
-      const isTransient = error.status === 0 || error.status === 429 || error.status >= 500;
-      if (!isTransient || performance.now() >= deadline) throw error;
+      const mayRetry = error instanceof ApiError && isTransient(error);
+      if (!mayRetry || performance.now() >= deadline) throw error;
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_BACKOFF_MS));
   }
@@ -130,53 +145,81 @@ export async function forEachLimited(items, concurrency, work) {
   await Promise.all(Array.from({ length: concurrency }, consume));
 }
 
-/** Calls `load` for each node, and returns `{...node, data, error}` for each. */
-export function fromEach(nodes, load) {
-  return Promise.all(
+/**
+ * Calls `load` for each node, and returns `{...node, data, error}` for each. Throws if all calls
+ * fail, or if the serving node does not respond, which says nothing about the others.
+ */
+export async function fromEach(nodes, load) {
+  const results = await Promise.all(
     nodes.map((one) =>
       load(node(one.id), one).then(
-        (data) => ({ ...one, data }),
-        (error) => ({ ...one, error }),
+        (data) => ({ ...one, data, error: undefined }),
+        (error) => ({ ...one, data: undefined, error }),
       ),
     ),
   );
+  const errors = results.flatMap(({ error }) => error ?? []);
+  const offline = errors.find(({ status }) => status === 0);
+  if (offline || (errors.length && errors.length === results.length)) throw offline ?? errors[0];
+  return results;
 }
 
 /**
  * Calls `load(previousData)` now, at an interval, and after each action. A hidden tab sends no
- * requests. Returns `{data, error}`; after an error, `data` is the last good result. A change of
- * `dependencies` discards the data.
+ * requests. A change of `dependencies` discards the data. Returns:
+ *
+ *   data      the result, but only while it is current
+ *   error     why the latest read has failed
+ *   outdated  `{data, at}`: the last result and its time, while the next read is late or has failed
+ *
+ * Render it with `Loaded`, which reports the error and marks outdated data. Without `data`, the
+ * state is unknown: never substitute an empty list or zero, and never catch an error in `load` to
+ * return one.
  */
 export function usePoll(load, dependencies, intervalMs = POLL_MS) {
   const key = JSON.stringify(dependencies);
   const [state, setState] = useState({});
+  const latest = useRef();
+  latest.current = { load, intervalMs };
   useEffect(() => {
-    let data;
-    let timer;
+    let last;
+    let pollTimer;
+    let lateTimer;
     let generation = 0;
+    function markLate() {
+      setState((shown) => (shown.data ? { key, outdated: last } : shown));
+    }
     async function poll() {
-      clearTimeout(timer);
-      if (document.hidden && data) return;
+      clearTimeout(pollTimer);
+      if (document.hidden && last) return;
       const own = ++generation;
-      const result = await load(data).then(
+      if (last) {
+        const isOld = Date.now() - last.at > latest.current.intervalMs + LATE_MS;
+        lateTimer ??= setTimeout(markLate, isOld ? OLD_LATE_MS : LATE_MS);
+      }
+      const { data, error } = await latest.current.load(last?.data).then(
         (loaded) => ({ data: loaded }),
-        (error) => ({ data, error }),
+        (failure) => ({ error: failure }),
       );
       if (own !== generation) return;
-      data = result.data;
-      setState({ key, ...result });
+      clearTimeout(lateTimer);
+      lateTimer = undefined;
+      if (!error) last = { data, at: Date.now() };
+      else if (!isTransient(error)) last = undefined; // The data is gone, or no longer permitted.
+      setState(error ? { key, error, outdated: last } : { key, data });
       // A retry after a 403 would only add denials to the audit log.
-      if (result.error?.status !== 403) timer = setTimeout(poll, intervalMs);
+      if (error?.status !== 403) pollTimer = setTimeout(poll, latest.current.intervalMs);
     }
     poll();
     events.addEventListener("refresh", poll);
     document.addEventListener("visibilitychange", poll);
     return () => {
       generation++;
-      clearTimeout(timer);
+      clearTimeout(pollTimer);
+      clearTimeout(lateTimer);
       events.removeEventListener("refresh", poll);
       document.removeEventListener("visibilitychange", poll);
     };
-  }, [key, intervalMs]);
+  }, [key]);
   return state.key === key ? state : {};
 }

@@ -1,6 +1,6 @@
 // The state of all nodes, which every page can read from `ClusterContext`.
 
-import { anyNode, fromEach } from "./api.js";
+import { anyNode, fromEach, isUnreachable } from "./api.js";
 import { createContext, useContext } from "./preact.js";
 
 export const HISTORY_MS = 15 * 60 * 1000;
@@ -11,7 +11,8 @@ export const ClusterContext = createContext({ nodes: [] });
 
 /**
  * Returns `{id, servedBy, caller, nodes}`. Each node has `data` (`GET /v1/node`) or `error`, and
- * its traffic `samples`. Only the samples that `previous` lacks are requested.
+ * its traffic `samples`. `isDown` is false if the read has failed for another reason than the node's
+ * absence. Only the samples that `previous` lacks are requested.
  */
 export async function loadCluster(previous) {
   const view = await anyNode.get("cluster");
@@ -22,7 +23,7 @@ export async function loadCluster(previous) {
   for (const node of nodes) {
     const samples = [...known(node.id), ...(node.data?.traffic.samples ?? [])];
     node.samples = samples.filter(({ at_ms }) => at_ms > samples.at(-1).at_ms - HISTORY_MS);
-    node.isDown = !node.data;
+    node.isDown = isUnreachable(node.error);
   }
   const caller = nodes.find((node) => node.data?.caller)?.data.caller;
   return { id: view.cluster_id, servedBy: view.node_id, caller, nodes };
@@ -38,4 +39,13 @@ export function useScope() {
     !allow || (allow[action] ?? []).some((prefix) => name?.startsWith(prefix) ?? true);
 }
 
+/** Returns `allows(action, prefix)`, which is true if the token may list some names with `prefix`. */
+export function useListingScope() {
+  const allow = useContext(ClusterContext).caller?.allow;
+  const overlap = (a, b) => a.startsWith(b) || b.startsWith(a);
+  return (action, prefix = "") =>
+    !allow || (allow[action] ?? []).some((allowed) => overlap(allowed, prefix));
+}
+
+export const unreadIds = (nodes) => nodes.filter(({ error }) => error).map(({ id }) => id);
 export const withRole = (nodes, role) => nodes.filter((node) => node.role === role);

@@ -1,7 +1,8 @@
 // The building blocks that the pages share.
 
-import { number, percent, sentence } from "./format.js";
-import { html, useEffect, useState } from "./preact.js";
+import { events, isUnreachable } from "./api.js";
+import { clock, list, number, percent, sentence } from "./format.js";
+import { createContext, html, useContext, useEffect, useState } from "./preact.js";
 import { link, setParameters } from "./router.js";
 
 const SEARCH_DELAY_MS = 250;
@@ -44,6 +45,9 @@ export function Facts({ items }) {
 }
 
 export const badge = (text, tone = "") => html`<span class="badge ${tone}">${text}</span>`;
+/** The state of a node whose read has failed with `error`. */
+export const failureBadge = (error) =>
+  isUnreachable(error) ? badge("Unreachable", "bad") : badge("Unknown", "unknown");
 export const code = (text) => html`<code>${text}</code>`;
 export const muted = (text) => html`<span class="muted">${text}</span>`;
 export const nameLink = (section, name, parameters) =>
@@ -66,12 +70,54 @@ export function Empty({ title, children }) {
   return html`<div class="empty"><strong>${title}</strong><p>${children}</p></div>`;
 }
 
-/** Renders `children(data)` for a result of `usePoll`, below its error if it has one. */
-export function Loaded({ poll: { data, error }, children }) {
-  const stale = data && " The data below is from before this error.";
+const OutdatedContext = createContext(null);
+
+/** Returns the time of the outdated data within which the component is shown, or else null. */
+export const useOutdatedAt = () => useContext(OutdatedContext);
+
+const refresh = () => events.dispatchEvent(new Event("refresh"));
+
+/** Says that a read has failed or is late. `title` names the read, and `children` add advice. */
+export function ReadProblem({ poll: { error, outdated }, title, children }) {
+  if (!error && !outdated) return null;
+  const heading = error ? (title ?? "This could not be read.") : "The response is late.";
+  const text = [
+    error && sentence(error.message),
+    outdated && `The grey data below is from ${clock(outdated.at)}, and may be out of date.`,
+  ];
+  return html`<div class="notice read-problem ${error ? "bad" : "warn"}">
+    <p role=${error ? "alert" : "status"}>
+      <strong>${heading}</strong> ${text.filter(Boolean).join(" ")} ${children}
+    </p>
+    ${error && html`<button type="button" onClick=${refresh}>Retry</button>`}
+  </div>`;
+}
+
+/**
+ * Renders `children(data)` for a result of `usePoll`. If the read has failed or is late, it says so,
+ * and shows the last data in grey. `title` and `advice` go to `ReadProblem`. With `isQuiet`, nothing
+ * is shown before the first response.
+ */
+export function Loaded({ poll, title, advice, isQuiet, children }) {
+  const enclosingAt = useOutdatedAt();
+  const { error, outdated } = poll;
+  const data = poll.data ?? outdated?.data;
+  // During an outage, one notice covers all the data on the page.
+  const isCovered = enclosingAt && outdated;
+  const loading = !error && !isQuiet && html`<p class="loading" role="status">Loading…</p>`;
   return html`
-    ${error && html`<p class="notice bad" role="alert">${sentence(error.message)}${stale}</p>`}
-    ${data ? children(data) : !error && html`<p class="loading" role="status">Loading…</p>`}`;
+    ${!isCovered && html`<${ReadProblem} poll=${poll} title=${title}>${advice}<//>`}
+    <${OutdatedContext.Provider} value=${outdated?.at ?? enclosingAt}>
+      <div class="loaded ${outdated ? "outdated" : ""}">${data ? children(data) : loading}</div>
+    <//>`;
+}
+
+/** Says that a list or total lacks the part of the nodes `ids`, if there are any. */
+export function MissingNodes({ ids }) {
+  if (!ids.length) return null;
+  return html`<p class="notice read-problem warn" role="status">
+    <span><strong>This is incomplete.</strong> The data of ${list(ids)} could not be read.</span>
+  </p>`;
 }
 
 /**

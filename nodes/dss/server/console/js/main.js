@@ -4,7 +4,7 @@ import { ActionFeedback } from "./actions.js";
 import { events, POLL_MS, token, usePoll } from "./api.js";
 import { ClusterContext, loadCluster } from "./cluster.js";
 import { badge, code, Empty, Loaded } from "./components.js";
-import { list, plural, sentence } from "./format.js";
+import { list, plural } from "./format.js";
 import { CacheKey, CachePage } from "./pages/cache.js";
 import { Lock } from "./pages/lock.js";
 import { Locks } from "./pages/locks.js";
@@ -45,7 +45,8 @@ function ThemeButton() {
   return html`<button type="button" onClick=${change}>Theme: ${theme}</button>`;
 }
 
-function Sidebar({ section, poll: { data: cluster, error }, onSignOut }) {
+function Sidebar({ section, poll, onSignOut }) {
+  const cluster = poll.data ?? poll.outdated?.data;
   const item = ([id, [label, , , icon]]) =>
     html`<a href=${link(id)} aria-current=${id === section && "page"}>
       <svg viewBox="0 0 24 24" aria-hidden="true"><path d=${icon} /></svg>${label}
@@ -55,12 +56,12 @@ function Sidebar({ section, poll: { data: cluster, error }, onSignOut }) {
     <a class="brand" href=${link("overview")}><img src="icon.svg" alt="" />DSS</a>
     <nav aria-label="Sections">${[...SECTIONS].map(item)}</nav>
     <footer>
-      ${cluster && html`<a href=${link("overview")}>${health(cluster, error)}</a>`}
+      ${(cluster || poll.error) && html`<a href=${link("overview")}>${health(poll)}</a>`}
       ${cluster && html`<p>Cluster <b>${cluster.id}</b>, through ${cluster.servedBy}</p>`}
       ${caller && html`<p>Token <b>${caller.name}</b> (${caller.role})</p>`}
       ${caller?.allow && html`<p>Limited to ${scopeOf(caller)}</p>`}
       ${caller?.until && html`<p>Expires ${new Date(caller.until).toLocaleString()}</p>`}
-      ${caller && html`<button type="button" onClick=${onSignOut}>Sign out</button>`}
+      ${token.get() && html`<button type="button" onClick=${onSignOut}>Sign out</button>`}
       <${ThemeButton} />
     </footer>
   </aside>`;
@@ -71,20 +72,36 @@ function scopeOf({ allow }) {
   return list(prefixes.map((prefix) => (prefix ? `${prefix}…` : "some actions on all names")));
 }
 
-function health(cluster, error) {
-  if (error) return badge("Disconnected", "bad");
+function health({ data: cluster, error }) {
+  if (!cluster) return badge(error?.status === 0 ? "Disconnected" : "State unknown", "unknown");
   const problems = nodeProblems(cluster.nodes).filter(({ tone }) => tone !== "info");
   if (!problems.length) return badge("All nodes healthy", "good");
   return badge(plural(problems.length, "node problem"), problems[0].tone);
 }
 
-function Disconnected({ cluster, error }) {
-  const others = cluster.nodes.filter((node) => node.id !== cluster.servedBy && !node.isDown);
+/**
+ * True if the browser uses the address that the serving node advertises. Behind a port-forward, a
+ * proxy or the shared port of `dss serve`, the nodes' addresses are internal.
+ */
+function isDirect({ nodes, servedBy }) {
+  const origin = (url) => new URL(url).origin.replace("//localhost:", "//127.0.0.1:");
+  return nodes.some(({ id, url }) => id === servedBy && origin(url) === origin(window.location));
+}
+
+/** Returns the `title` and `advice` for a failed read of the cluster's state. */
+function outage({ error, outdated }) {
+  const cluster = outdated?.data;
+  const direct = cluster && isDirect(cluster);
+  const title =
+    error?.status === 0
+      ? `The connection to ${direct ? cluster.servedBy : window.location.host} is lost.`
+      : "The cluster's state could not be read.";
+  const others = direct
+    ? cluster.nodes.filter(({ id, data }) => data && id !== cluster.servedBy)
+    : [];
   const other = ({ id, url }) => html` <a href="${url}/ui/${window.location.hash}">${id}</a>`;
-  return html`<p class="notice bad" role="alert">
-    <strong>The connection to ${cluster.servedBy} is lost.</strong> ${sentence(error.message)}${" "}
-    This page keeps retrying. The other nodes serve the console too:${others.map(other)}
-  </p>`;
+  const advice = others.length > 0 && html`Other nodes serve the console too:${others.map(other)}`;
+  return { title, advice };
 }
 
 function Console({ onSignOut }) {
@@ -92,18 +109,22 @@ function Console({ onSignOut }) {
   const poll = usePoll(loadCluster, [], section === "overview" ? POLL_MS : 2 * POLL_MS);
   const main = useRef();
   useEffect(() => window.scrollTo(0, 0), [section, name]);
+  // After an outage, the page's slower polls must not wait for their next turn.
+  const hadFailed = useRef(false);
+  useEffect(() => {
+    if (hadFailed.current && !poll.error) events.dispatchEvent(new Event("refresh"));
+    hadFailed.current = !!poll.error;
+  }, [!poll.error]);
   const Page = SECTIONS.get(section)?.[name ? 2 : 1] ?? UnknownPage;
   const page = (cluster) =>
     html`<${ClusterContext.Provider} value=${cluster}>
-      ${poll.error && html`<${Disconnected} cluster=${cluster} error=${poll.error} />`}
       <${Page} key="${section}/${name}" name=${name} parameters=${parameters} />
     <//>`;
   return html`
     <button type="button" class="skip" onClick=${() => main.current.focus()}>Skip to content</button>
     <${Sidebar} section=${section} poll=${poll} onSignOut=${onSignOut} />
-    <main ref=${main} tabindex="-1">
-      <${Loaded} poll=${poll.data ? { data: poll.data } : poll}>${page}<//>
-    </main>`;
+    <main ref=${main} tabindex="-1"><${Loaded} poll=${poll} ...${outage(poll)}>${page}<//></main>
+    <${ActionFeedback} />`;
 }
 
 function UnknownPage() {
@@ -113,6 +134,9 @@ function UnknownPage() {
 }
 
 function SignIn({ wasRejected, onSignIn }) {
+  useEffect(() => {
+    document.title = "Sign in · DSS"; // The previous title may name a queue, lock or key.
+  }, []);
   function submit(event) {
     event.preventDefault();
     onSignIn(event.target.querySelector("input").value.trim());
@@ -141,10 +165,10 @@ function App() {
     token.set(value);
     setSignIn(null);
   }
-  const page = signIn
+  // All data, dialogs and messages belong to `Console`, so none outlasts the token.
+  return signIn
     ? html`<${SignIn} ...${signIn} onSignIn=${onSignIn} />`
     : html`<${Console} onSignOut=${() => signOut(false)} />`;
-  return html`${page}<${ActionFeedback} />`;
 }
 
 document.addEventListener("keydown", (event) => {

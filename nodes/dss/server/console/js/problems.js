@@ -9,6 +9,7 @@ import {
   number,
   percent,
   plural,
+  sentence,
   shorten,
   sum,
 } from "./format.js";
@@ -24,15 +25,22 @@ const HANGING_NAMES_MAX = 3;
 const LONG_WAIT_MS = 30000;
 const LOCKS_MAX = 5;
 const QUEUES_MAX = 5;
+const SCHEDULES_MAX = 5;
 const CERTIFICATE_WARNING_MS = 14 * 86400000;
 const ERROR_SHARE = 0.01;
 const LAST_MINUTE_SAMPLES = 12;
 const CRITICAL_CAUSES = ["store_unreachable", "store_data_lost"];
-const TONES = ["bad", "warn", "info"];
+const TONES = ["bad", "unknown", "warn", "info"];
 
 const problem = (tone, title, next, href) => ({ tone, title, next, href });
 export const bySeverity = (problems) =>
   problems.sort((a, b) => TONES.indexOf(a.tone) - TONES.indexOf(b.tone));
+
+/** Returns the problem that `what` could not be checked. Without an `error`, its read is late. */
+export function unknown(what, error) {
+  const next = error ? sentence(error.message) : "The response is late.";
+  return problem("unknown", `The state of ${what} is unknown`, next);
+}
 
 export function nodeProblems(nodes) {
   const down = nodes.filter((node) => node.isDown).map((node) => node.id);
@@ -46,6 +54,8 @@ function* ofNode({ id, role, data, error, isDown }, down) {
   if (isDown) {
     const next = `${error.message}. Check its process or pod, and read its log.`;
     yield problem("bad", `${id} is unreachable`, next);
+  } else if (error) {
+    yield unknown(id, error);
   }
   if (!data) return;
   const reported = Object.entries(data.problems ?? {});
@@ -135,7 +145,8 @@ function* ofRole(role, nodes) {
 
 /**
  * Returns the problems of the queues with the most dead letters and with the oldest messages.
- * `activity` has the `workers` and the `running` tasks of all queues.
+ * `activity` has the `workers` and the `running` tasks of all queues. It and each queue have an
+ * `error` if their details could not be read.
  */
 export function* queueProblems(mostDead, oldest, activity) {
   const backlogs = oldest.filter((queue) => isBacklog(queue) && !isAtLimit(queue));
@@ -173,6 +184,7 @@ export const isBacklog = (queue) => queue.oldest_ready_age_ms >= OLD_MS && !isFa
  * slow, but slots or tokens then go unused.
  */
 const isAtLimit = (queue) =>
+  !queue.error &&
   queue.throttled > 0 &&
   queue.consumers > 0 &&
   !queue.leaderless_partitions &&
@@ -216,6 +228,8 @@ function backlogAdvice(queue, activity) {
   const { name, leaderless_partitions: leaderless, paused, consumers } = queue;
   if (leaderless) return ["The queue has no quorum. Restart the queue nodes that are down."];
   if (paused) return ["The queue is paused. Resume it to deliver them."];
+  const error = queue.error ?? activity.error;
+  if (error) return [`The cause is unknown, because a read has failed: ${sentence(error.message)}`];
   const hanging = hangingAdvice(queue, activity);
   if (hanging) return hanging;
   if (isStalled(queue, HANGING_MS)) {
@@ -227,6 +241,19 @@ function backlogAdvice(queue, activity) {
       ? "Its consumers are not keeping up. Add more."
       : "The queue has no consumer. Start one.",
   ];
+}
+
+/** Returns the problems for the `overdue` schedules, the longest overdue first. */
+export function* scheduleProblems(overdue, advice) {
+  const sorted = overdue.toSorted((a, b) => a.next - b.next);
+  for (const { queue, name, next, readAt } of sorted.slice(0, SCHEDULES_MAX)) {
+    const title = `${queue}: the schedule ${shorten(name, 80)} is overdue by ${duration(readAt - next)}`;
+    yield problem("warn", title, advice, link("schedules", "", { queue }));
+  }
+  if (sorted.length > SCHEDULES_MAX) {
+    const next = "The list of schedules shows them.";
+    yield problem("info", "More schedules are overdue", next, link("schedules"));
+  }
 }
 
 /** Returns the locks with the longest waits in the wait-for graph. A standby's wait is normal. */

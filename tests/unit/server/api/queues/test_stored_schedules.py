@@ -200,6 +200,31 @@ def test_many_schedules_in_several_partitions__are_listed_in_pages_and_each_runs
     with_lab(scenario)
 
 
+def test_due_by_ms__lists_only_active_schedules_that_are_due_by_then(with_lab):
+    async def scenario(lab):
+        async def get(query):
+            url = f"{lab.setting.urls[1]}/v1/queues:schedules?{query}"
+            async with lab.setting.http.get(url) as response:
+                return response.status, await response.json()
+
+        async def due(by_ms, limit=100):
+            _, page = await get(f"due_by_ms={by_ms}&limit={limit}")
+            assert page["next"] is None
+            return [item["name"] for item in page["items"]]
+
+        await lab.queue.create(partitions=3)
+        await asyncio.gather(*[lab.set(name, "*/10 * * * *") for name in "wxyz"], lab.set("a"))
+        await lab.schedules.pause("w")
+        due_ms = round(1_000 * (lab.now_s - 1 + 600))
+        assert await due(due_ms - 1) == []
+        assert await due(due_ms) == ["x", "y", "z"]
+        assert len(await due(due_ms, limit=2)) == 2
+        for query in ("due_by_ms=1&prefix=x", "due_by_ms=1&cursor=.", "due_by_ms=-1"):
+            assert (await get(query))[0] == 422
+
+    with_lab(scenario)
+
+
 def test_name_in_two_queues_of_a_worker__needs_the_queue(with_lab):
     async def scenario(lab):
         mail = lab.worker.task("mail", queue="mails")(lambda tenant: None)

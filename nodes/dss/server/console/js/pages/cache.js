@@ -2,15 +2,17 @@
 
 import { Action } from "../actions.js";
 import { cache, firstFilledPage, fromEach, node as nodeApi, parseJson, usePoll } from "../api.js";
-import { ClusterContext, withRole } from "../cluster.js";
+import { ClusterContext, unreadIds, withRole } from "../cluster.js";
 import {
   badge,
   Card,
   code,
   Empty,
   Facts,
+  failureBadge,
   Header,
   Loaded,
+  MissingNodes,
   meter,
   muted,
   nameLink,
@@ -100,7 +102,8 @@ function BackingStore({ nodes }) {
 
 export function CachePage({ parameters: { prefix, cursor } }) {
   const nodes = withRole(useContext(ClusterContext).nodes, "cache");
-  const total = (name) => sum(nodes, (node) => node.data?.counts[name]);
+  const reports = nodes.flatMap((node) => node.data ?? []);
+  const total = (name) => (reports.length ? sum(reports, ({ counts }) => counts[name]) : null);
   const [hits, misses] = [total("hits"), total("misses")];
   const stats = [
     ["Hit ratio", hitRatio({ hits, misses }), "since the nodes started"],
@@ -110,7 +113,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
   ];
   const counted = (cell) => (node) => (node.data ? cell(node.data.counts) : muted("–"));
   const nodeColumns = [
-    ["Node", ({ id, isDown }) => [id, " ", isDown && badge("Unreachable", "bad")]],
+    ["Node", ({ id, error }) => [id, " ", error && failureBadge(error)]],
     ["Hit ratio", counted(hitRatio), "number"],
     ["Evictions", counted(({ evictions }) => number(evictions)), "number"],
     ["Cache lines", counted(({ keys }) => number(keys)), "number"],
@@ -137,6 +140,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
     <${Pager} cursor=${cursor} next=${next} />`;
   return html`
     <${Header} title="Cache" />
+    <${MissingNodes} ids=${unreadIds(nodes)} />
     <${Stats} items=${stats} />
     <${Card} title="Cache nodes"><${Table} columns=${nodeColumns} rows=${nodes} /><//>
     <${BackingStore} nodes=${nodes} />
@@ -180,12 +184,11 @@ async function loadValue(key) {
   return { type, size: data.byteLength, expiresAt, text: shorten(text, VALUE_CHARACTERS_MAX) };
 }
 
-const mesi = ({ data }) =>
-  data ? (MESI[data.state] ?? ["In transition", "", "A request is in progress."]) : null;
+const mesi = ({ state }) => MESI[state] ?? ["In transition", "", "A request is in progress."];
 const LINES = [
   ["Node", ({ id, data }) => [id, " ", data?.home === id && badge("Home")]],
-  ["State", (node) => badge(...(mesi(node) ?? ["Unreachable", "bad"]))],
-  ["Meaning", (node) => muted(mesi(node)?.[2] ?? node.error.message), "wide"],
+  ["State", ({ data, error }) => (data ? badge(...mesi(data)) : failureBadge(error))],
+  ["Meaning", ({ data, error }) => muted(data ? mesi(data)[2] : error.message), "wide"],
   ["Version", ({ data }) => data?.version || muted("–"), "number"],
 ];
 
@@ -194,9 +197,14 @@ export function CacheKey({ name: key }) {
   const lines = usePoll(() => fromEach(nodes, (api) => api.get("cache:line", { key })), [key]);
   const value = usePoll(() => loadValue(key), [key], STORE_POLL_MS);
   const states = (rows) => {
-    const { owner, sharers } = rows.find(({ id, data }) => data?.home === id)?.data ?? {};
-    return html`<${Table} columns=${LINES} rows=${rows} />
-      <${Facts} items=${[["Owner", owner || null], ["Sharers", list(sharers ?? []) || null]]} />`;
+    const home = rows.find(({ id, data }) => data?.home === id)?.data;
+    const copies = home
+      ? [
+          ["Owner", home.owner || null],
+          ["Sharers", list(home.sharers ?? []) || null],
+        ]
+      : [["Owner and sharers", "Unknown, because the key's home could not be read"]];
+    return html`<${Table} columns=${LINES} rows=${rows} /><${Facts} items=${copies} />`;
   };
   const facts = ({ type, size, expiresAt }) => [
     ["Content type", type],

@@ -86,12 +86,13 @@ export function DeadLetters({ queue, parameters }) {
     <${TaskTable} rows=${found.rows} columns=${letterColumns} empty=${empty}
       sourcesFor=${sourcesFor} isFiltered=${isFiltered || search} />
     ${pageFooter(found, cursor)}`;
-  const { items = [], other } = groups.data ?? {};
-  const reasons = html`<${Card} title="By reason" note=${other > 0 && `${number(other)} more have other reasons`}>
+  const reasons = ({ items, other }) =>
+    items.length > 0 &&
+    html`<${Card} title="By reason" note=${other > 0 && `${number(other)} more have other reasons`}>
     <${Table} columns=${groupColumns} rows=${items} rowKey=${(one) => JSON.stringify(one.match)} />
   <//>`;
   const note = target && html`Failed messages move to ${nameLink("queues", target)}.`;
   return html`
-    ${items.length > 0 && reasons}
+    <${Loaded} poll=${groups} title="The reasons could not be read." isQuiet>${reasons}<//>
     <${Card} title="Dead letters" note=${note} actions=${actions}><${Loaded} poll=${poll}>${page}<//><//>`;
 }

@@ -22,7 +22,7 @@ function settingsOf({ paused, pause_left_ms: leftMs, max_in_flight, rate }) {
 
 export function Keys({ name, route }) {
   const poll = usePoll(() => queues.get(`${route}/keys`), [route]);
-  const overrides = usePoll(() => queues.get(`${route}/overrides`), [route]).data?.items ?? [];
+  const overrides = usePoll(() => queues.get(`${route}/overrides`), [route]);
   const key = ["Key", (one) => (one.key == null ? muted("No key") : keyLink(name, one.key))];
   const columns = [
     key,
@@ -33,11 +33,13 @@ export function Keys({ name, route }) {
   const empty = html`<${Empty} title="No key has messages that are ready or running" />`;
   const table = ({ items }) => html`<${Table} columns=${columns} rows=${items} empty=${empty} />`;
   const note = poll.data?.total > 0 && `${poll.data.items.length} of ${number(poll.data.total)}`;
-  const own = html`<${Card} title="Paused and limited keys">
-    <${Table} columns=${[key, ["Own settings", settingsOf]]} rows=${overrides} />
+  const own = ({ items }) =>
+    items.length > 0 &&
+    html`<${Card} title="Paused and limited keys">
+    <${Table} columns=${[key, ["Own settings", settingsOf]]} rows=${items} />
   <//>`;
   return html`<${Card} title="Busiest keys" note=${note}><${Loaded} poll=${poll}>${table}<//><//>
-    ${overrides.length > 0 && own}`;
+    <${Loaded} poll=${overrides} title="The paused and limited keys could not be read." isQuiet>${own}<//>`;
 }
 
 function KeyActions({ queue: { name, route, settings }, stats }) {

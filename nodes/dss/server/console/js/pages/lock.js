@@ -73,7 +73,6 @@ export function Lock({ name }) {
     [name],
   );
   const lock = poll.data?.[0];
-  const waits = usePoll(() => locks.get("locks:waits"), []).data;
   const isShared = lock?.holders.length > 1;
   const releaseOne = (holder) => html`<${ForceRelease} name=${name} holders=${[holder]} />`;
   const columns = [...HOLDERS, isShared && ["Action", releaseOne, "number"]];
@@ -84,7 +83,7 @@ export function Lock({ name }) {
     <${Card} title="Waiters" note=${waiting > waiters.length && `The first of ${plural(waiting, "waiter")}`}>
       <${Table} columns=${WAITERS} rows=${waiters} empty=${html`<${Empty} title="No client is waiting" />`} />
     <//>
-    ${waiting > 0 && html`<${WaitGraph} waits=${waits} lock=${name} />`}
+    ${waiting > 0 && html`<${WaitGraph} lock=${name} />`}
     <${Card} title="History" note="The most recent holders, newest first">
       <${Table} columns=${HISTORY} rows=${history.items} empty=${html`<${Empty} title="No recent holder" />`} />
     <//>`;

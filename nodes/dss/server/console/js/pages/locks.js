@@ -1,7 +1,7 @@
 // The list of held locks, and the wait-for graph.
 
 import { locks, usePoll } from "../api.js";
-import { ClusterContext, withRole } from "../cluster.js";
+import { ClusterContext } from "../cluster.js";
 import {
   badge,
   Card,
@@ -37,9 +37,10 @@ const COLUMNS = [
 export function Locks({ parameters: { prefix, waiting, cursor } }) {
   const query = { prefix, waiting, cursor, limit: PAGE_SIZE };
   const poll = usePoll(() => locks.get("locks", query), [query]);
-  const waits = usePoll(() => locks.get("locks:waits"), []).data;
-  const reports = withRole(useContext(ClusterContext).nodes, "lock").flatMap((n) => n.data ?? []);
-  const counts = (reports.find((one) => one.leads_locks) ?? reports[0])?.counts ?? {};
+  // A follower that is cut off from its leader does not know that its counts are out of date.
+  const leader = useContext(ClusterContext).nodes.find(({ data }) => data?.leads_locks);
+  const counts = leader?.data.counts ?? {};
+  const detail = !leader && "Unknown without a leader";
   const filters = html`
     <${Search} label="Search by prefix" parameter="prefix" value=${prefix} />
     <${Choice} label="Filter" parameter="waiting" value=${waiting}
@@ -56,13 +57,13 @@ export function Locks({ parameters: { prefix, waiting, cursor } }) {
     <${Table} columns=${COLUMNS} rows=${items} rowKey=${(lock) => lock.name} empty=${empty} />
     <${Pager} cursor=${cursor} next=${next} />`;
   const stats = [
-    ["Locks held", number(counts.locks_held)],
-    ["Waiters", number(counts.waiters)],
-    ["Sessions", number(counts.sessions)],
+    ["Locks held", number(counts.locks_held), detail],
+    ["Waiters", number(counts.waiters), detail],
+    ["Sessions", number(counts.sessions), detail],
   ];
   return html`
     <${Header} title="Locks" />
     <${Stats} items=${stats} />
     <${Card} title="Held locks" actions=${filters}><${Loaded} poll=${poll}>${page}<//><//>
-    <${WaitGraph} waits=${waits} prefix=${prefix} />`;
+    <${WaitGraph} prefix=${prefix} />`;
 }

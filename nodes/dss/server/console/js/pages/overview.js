@@ -1,74 +1,69 @@
 // The overview: problems, recent traffic and the nodes.
 
-import { locks, path, queues, usePoll } from "../api.js";
 import { Chart } from "../chart.js";
-import { ClusterContext, ROLES, useScope, withRole } from "../cluster.js";
-import { badge, Card, code, Empty, Header, meter, muted, Table } from "../components.js";
-import { bytes, compact, duration, number, plural, rate, sum } from "../format.js";
+import { useChecks } from "../checks.js";
+import { ClusterContext, ROLES, unreadIds, withRole } from "../cluster.js";
+import {
+  badge,
+  Card,
+  code,
+  Empty,
+  failureBadge,
+  Header,
+  MissingNodes,
+  meter,
+  muted,
+  Table,
+  useOutdatedAt,
+} from "../components.js";
+import { bytes, compact, duration, list, number, plural, rate, sum } from "../format.js";
 import { html, useContext } from "../preact.js";
-import { bySeverity, isBacklog, lockProblems, nodeProblems, queueProblems } from "../problems.js";
+import { bySeverity, nodeProblems } from "../problems.js";
 
-const WORKLOAD_POLL_MS = 10000;
-const SEVERITY = { bad: "Critical", warn: "Warning", info: "Note" };
+const LABELS = {
+  bad: "Critical",
+  unknown: "Unknown",
+  warn: "Warning",
+  info: "Note",
+  pending: "Checking",
+  good: "Healthy",
+};
 
-/** Adds what shows whether a backlog is due to a limit, to slow consumers or to hanging ones. */
-async function withActivity(queue) {
-  if (!queue.consumers || !isBacklog(queue)) return queue;
-  const get = (part) => queues.get(path`queues/${queue.name}/${part}`).catch(() => ({}));
-  const { items } = queue.throttled && queue.demand > queue.leased ? await get("consumers") : {};
-  const { samples } = queue.demand ? await get("history") : {};
-  return { ...queue, samples, hasFreeConsumer: items?.some((one) => one.waiting) };
-}
-
-async function loadWorkloadProblems(allows) {
-  // An unavailable service is reported among the nodes' problems.
-  const nothing = { items: [], edges: [] };
-  const read = (action, api, route, query) =>
-    allows(action) ? api.get(route, query).catch(() => nothing) : nothing;
-  const worst = (sort, limit) => read("queue.describe", queues, "queues", { sort, limit });
-  const waits = read("lock.read", locks, "locks:waits");
-  // Dead-letter and limited queues have the oldest messages, and must not hide other backlogs.
-  const [dead, old, { edges }] = await Promise.all([worst("dead", 20), worst("age", 50), waits]);
-  const oldest = await Promise.all(old.items.map(withActivity));
-  const listing = (action, route) =>
-    oldest.some(isBacklog) ? read(action, queues, route) : nothing;
-  const [workers, running] = await Promise.all([
-    listing("queue.describe", "queues:workers"),
-    listing("queue.peek", "queues:running"),
-  ]);
-  const activity = { workers: workers.items, running: running.items };
-  return [...queueProblems(dead.items, oldest, activity), ...lockProblems(edges)];
+/** Returns the rows of the list of problems. It is healthy only if every check has succeeded. */
+function useFindings() {
+  const { nodes, caller } = useContext(ClusterContext);
+  const { problems, pending } = useChecks();
+  if (useOutdatedAt()) return [{ tone: "unknown", title: "The state of the cluster is unknown" }];
+  const findings = bySeverity([...nodeProblems(nodes), ...problems]);
+  if (pending.length) return [...findings, { tone: "pending", title: `Reading ${list(pending)}…` }];
+  if (findings.length) return findings;
+  const title = `${plural(nodes.length, "node")} up, and no problem found`;
+  const next = caller?.allow && "This covers only what your token may read.";
+  return [{ tone: "good", title, next }];
 }
 
 export function Overview() {
   const { nodes } = useContext(ClusterContext);
-  const allows = useScope();
-  const workload = usePoll(() => loadWorkloadProblems(allows), [], WORKLOAD_POLL_MS).data;
-  const problems = bySeverity([...nodeProblems(nodes), ...(workload ?? [])]);
+  const columns = nodeColumns(nodes, !!useOutdatedAt());
   const row = ({ tone, title, next, href }) =>
     html`<li>
-      ${badge(SEVERITY[tone], tone)}
+      ${badge(LABELS[tone], tone)}
       <div><strong>${href ? html`<a href=${href}>${title}</a>` : title}</strong>${muted(next)}</div>
     </li>`;
-  const none = html`<li>
-    ${badge(workload ? "Healthy" : "Checking", "good")}
-    <div><strong>${plural(nodes.length, "node")} up${workload && ", and no problem found"}</strong></div>
-  </li>`;
   return html`
     <${Header} title="Overview" />
-    <${Card} title="Problems"><ul class="problems">${problems.length ? problems.map(row) : none}</ul><//>
+    <${Card} title="Problems"><ul class="problems">${useFindings().map(row)}</ul><//>
     <${Traffic} nodes=${nodes} />
-    <${Card} title="Nodes">
-      <${Table} columns=${nodeColumns(nodes)} rows=${nodes} rowKey=${(node) => node.id} />
-    <//>`;
+    <${Card} title="Nodes"><${Table} columns=${columns} rows=${nodes} rowKey=${(node) => node.id} /><//>`;
 }
 
 function Traffic({ nodes }) {
   const stepS = (nodes.find((node) => node.data)?.data.traffic.step_ms ?? 1000) / 1000;
   const all = nodes.flatMap((node) => node.samples);
   const times = [...new Set(all.map((sample) => sample.at_ms))].sort((a, b) => a - b);
+  const missing = html`<${MissingNodes} ids=${unreadIds(nodes)} />`;
   if (times.length < 2 || !sum(all, (sample) => sample.requests)) {
-    return html`<${Card} title="Traffic"><${Empty} title="No requests yet">
+    return html`<${Card} title="Traffic">${missing}<${Empty} title="No requests yet">
       Run ${code("dss demo")} to see the console with a live workload.
     <//><//>`;
   }
@@ -89,14 +84,14 @@ function Traffic({ nodes }) {
   };
   const perSecond = (field) => (samples) => sum(samples, (sample) => sample[field]) / stepS;
   const slowest = (samples) => Math.max(...samples.map((sample) => sample.p99_ms ?? 0)) || null;
-  return html`<div class="columns">
+  return html`${missing}<div class="columns">
     ${chart("Requests", "The last 15 minutes", rate, perSecond("requests"))}
     ${chart("Errors", "Status 5xx and 429", rate, perSecond("errors"))}
     ${chart("Latency", "p99 of the slowest node, without waits", duration, slowest)}
   </div>`;
 }
 
-function nodeColumns(nodes) {
+function nodeColumns(nodes, isOutdated) {
   const known = (cell) => (node) => (node.data ? cell(node.data, node) : muted("–"));
   const lag = (data, { id }) =>
     number(Math.max(data.lag, ...nodes.map((other) => other.data?.peer_lag[id] ?? 0)));
@@ -105,7 +100,7 @@ function nodeColumns(nodes) {
   const disk = ({ disk }) => (disk ? `${bytes(disk.free_bytes)} free` : muted("–"));
   return [
     ["Node", ({ id }) => html`<strong class="nowrap">${id}</strong>`],
-    ["Status", status],
+    ["Status", (node) => (isOutdated ? badge("Unknown", "unknown") : status(node))],
     ["Role", ({ role }) => role, "wide nowrap"],
     ["Raft", known(leadership), "nowrap"],
     [
@@ -120,8 +115,8 @@ function nodeColumns(nodes) {
   ];
 }
 
-function status({ data }) {
-  if (!data) return badge("Unreachable", "bad");
+function status({ data, error }) {
+  if (!data) return failureBadge(error);
   return data.ready ? badge("Ready", "good") : badge("Not ready", "warn");
 }
 

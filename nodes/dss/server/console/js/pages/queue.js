@@ -13,13 +13,15 @@ import {
   Facts,
   Header,
   Loaded,
+  MissingNodes,
   muted,
   nameLink,
+  ReadProblem,
   Stats,
   Table,
   Tabs,
 } from "../components.js";
-import { ago, bytes, compact, duration, list, number, plural, rate, sum } from "../format.js";
+import { ago, bytes, compact, duration, number, plural, rate, sum } from "../format.js";
 import { html } from "../preact.js";
 import { link } from "../router.js";
 import { DeadLetters } from "./dead_letters.js";
@@ -57,9 +59,9 @@ function consumerState({ working, waiting }) {
   return badge(waiting ? "Waiting" : "Idle");
 }
 
-/** Returns the samples that the nodes have kept. The page also works without them. */
+/** Returns the samples that the nodes have kept. */
 async function loadHistory(route) {
-  const { samples } = await queues.get(`${route}/history`).catch(() => ({ samples: [] }));
+  const { samples } = await queues.get(`${route}/history`);
   const [now, history] = [Date.now(), []];
   // A sample from just before the first live one would give a meaningless rate.
   for (const one of samples.filter(({ ago_ms }) => ago_ms >= 1000)) {
@@ -83,13 +85,19 @@ export function Queue({ name, parameters }) {
   const allows = useScope();
   async function load(previous) {
     const isRecent = previous?.stats.at > Date.now() - GAP_MS;
-    const earlier = isRecent ? previous.history : await loadHistory(route);
+    let earlier = isRecent ? previous.history : [];
+    let historyError;
+    try {
+      if (!isRecent || previous.historyError) earlier = await loadHistory(route);
+    } catch (error) {
+      historyError = error; // The page also works without the earlier samples.
+    }
     const parts = ["", "/stats", "/consumers"].map((part) => queues.get(route + part));
     const [settings, counts, consumers] = await Promise.all(parts);
     const stats = withRates(counts, earlier.at(-1));
     const history = [...earlier, stats].filter((one) => one.at > stats.at - HISTORY_MS);
     const dead = await countDead(name, settings, stats, allows);
-    return { name, route, settings, stats, consumers, history, dead };
+    return { name, route, settings, stats, consumers, history, historyError, dead };
   }
   const poll = usePoll(load, [name]);
   const settings = poll.data?.settings;
@@ -119,7 +127,7 @@ export function Queue({ name, parameters }) {
   };
   return html`
     <${Header} title=${name} parent=${["queues", "Queues"]} badges=${badges}>
-      ${poll.data && !poll.error && html`<${Actions} ...${poll.data} />`}
+      ${poll.data && html`<${Actions} ...${poll.data} />`}
     <//>
     <${Loaded} poll=${poll}>${page}<//>`;
 }
@@ -195,7 +203,7 @@ function Actions({ name, route, settings, stats }) {
     <${Action} label="Delete queue" scope=${manage} tone="danger" confirm=${deleteDialog} run=${remove} />`;
 }
 
-function Summary({ queue: { name, route, settings, stats, consumers, history } }) {
+function Summary({ queue: { name, route, settings, stats, consumers, history, historyError } }) {
   const allows = useScope();
   // A node does not notice that a lease has ended before its timeout, as after a deletion.
   const rows = consumers.items.map((one) => (stats.leased ? one : { ...one, working: false }));
@@ -236,14 +244,16 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
   };
   const fair = html`<${Action} label="Make fair" scope=${["queue.manage", name]} confirm=${fairDialog} run=${makeFair} />`;
   return html`
+    <${ReadProblem} poll=${{ error: historyError }} title="The charts' earlier samples could not be read." />
     <div class="columns">
       ${chart("Depth", compact, { ready: "ready", delayed: "delayed", running: "leased", dead: "dead" })}
       ${chart("Rates", rate, { sent: "sentRate", acked: "ackRate" })}
     </div>
     <${Limits} settings=${settings} stats=${stats} />
     ${settings.fair && allows("queue.peek", name) && html`<${Keys} name=${name} route=${route} />`}
-    <${Card} title="Consumers" note=${missing.length > 0 && `Without those of ${list(missing)}`}>
-      <${Table} columns=${CONSUMERS} rows=${rows} empty=${noConsumer} />
+    <${Card} title="Consumers">
+      <${MissingNodes} ids=${missing} />
+      <${Table} columns=${CONSUMERS} rows=${rows} empty=${!missing.length && noConsumer} />
     <//>
     <${Card} title="Settings" actions=${[html`<${HistorySettings} queue=${{ name, route, settings }} />`, !settings.fair && fair]}><${Facts} items=${facts} /><//>`;
 }

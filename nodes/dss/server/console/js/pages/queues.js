@@ -29,10 +29,14 @@ const SORTS = [
   ["age", "Oldest"],
   ["dead", "Dead letters"],
 ];
-const count = (value) => (value ? number(value) : muted(0));
+/** Without a quorum, a queue's counts lack some partitions, so a zero means nothing. */
+function count(value, { leaderless_partitions: leaderless }) {
+  if (leaderless) return value ? `about ${number(value)}` : muted("–");
+  return value ? number(value) : muted(0);
+}
 export const waitingCount = ({ ready, delayed = 0, behind = 0 }) => ready + delayed + behind;
 const waitingCell = (queue) => [
-  count(waitingCount(queue)),
+  count(waitingCount(queue), queue),
   queue.delayed > 0 && html`<div class="muted process">${number(queue.delayed)} delayed</div>`,
 ];
 const deadLink = ({ name, dead }) =>
@@ -45,12 +49,12 @@ const stateBadge = ({ leaderless_partitions, paused, throttled, dead_from_others
 const COLUMNS = [
   ["Queue", (queue) => [nameLink("queues", queue.name), " ", stateBadge(queue)]],
   ["Waiting", waitingCell, "number"],
-  ["Running", ({ leased }) => count(leased), "number wide"],
-  ["Dead", (queue) => (queue.dead ? deadLink(queue) : muted(0)), "number"],
+  ["Running", (queue) => count(queue.leased, queue), "number wide"],
+  ["Dead", (queue) => (queue.dead ? deadLink(queue) : count(0, queue)), "number"],
   ["Sent", ({ sentRate }) => rate(sentRate), "number wide"],
   ["Acked", ({ ackRate }) => rate(ackRate), "number wide"],
   ["Oldest ready", ({ oldest_ready_age_ms }) => duration(oldest_ready_age_ms), "number wide"],
-  ["Consumers", ({ consumers }) => count(consumers), "number"],
+  ["Consumers", (queue) => count(queue.consumers, queue), "number"],
 ];
 
 /** Adds `sentRate` and `ackRate` to a queue's counters, by comparison with the `previous` ones. */

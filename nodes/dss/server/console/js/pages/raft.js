@@ -1,8 +1,19 @@
 // One Raft group's elections: a timeline with a lane per node, and the outcome of each term.
 
 import { fromEach, usePoll } from "../api.js";
-import { ClusterContext, withRole } from "../cluster.js";
-import { badge, Card, Choice, Empty, Facts, Header, Loaded, muted, Table } from "../components.js";
+import { ClusterContext, unreadIds, withRole } from "../cluster.js";
+import {
+  badge,
+  Card,
+  Choice,
+  Empty,
+  Facts,
+  Header,
+  Loaded,
+  MissingNodes,
+  muted,
+  Table,
+} from "../components.js";
 import { clock, list } from "../format.js";
 import { html, useContext } from "../preact.js";
 import { link } from "../router.js";
@@ -150,7 +161,6 @@ export function Raft({ parameters: { group = "1", range } }) {
   const page = (lanes) => {
     const terms = elections(lanes);
     const restarts = remediationRestarts(lanes);
-    const down = lanes.filter((lane) => lane.error);
     const stuck = terms.length > 1 && !terms[0].leader && terms.slice(0, 2).some(isSplit);
     const ranges = html`<${Choice} label="Time range" parameter="range" value=${range} options=${RANGES} />`;
     return html`
@@ -161,9 +171,9 @@ export function Raft({ parameters: { group = "1", range } }) {
         On Kubernetes, the operator resolves it.
       </p>`
       }
-      ${down.map(({ id, error }) => html`<p class="notice">No new events from ${id}: ${error.message}</p>`)}
+      <${MissingNodes} ids=${unreadIds(lanes)} />
       <${Card} title="Timeline" note="Each node remembers its events since it started." actions=${ranges}>
-        ${lanes.some((lane) => lane.until) && html`<${Timeline} lanes=${lanes} terms=${terms} restarts=${restarts} rangeS=${Number(range)} />`}
+        ${lanes.length > 0 && html`<${Timeline} lanes=${lanes} terms=${terms} restarts=${restarts} rangeS=${Number(range)} />`}
       <//>
       ${
         restarts.length > 0 &&

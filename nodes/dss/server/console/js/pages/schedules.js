@@ -22,12 +22,12 @@ import { link } from "../router.js";
 import { statusOf } from "../tasks/operations.js";
 import { errorText, isUnfinished, stateBadge } from "../tasks/rows.js";
 
-const PREFIX = "dss/schedules/";
+export const PREFIX = "dss/schedules/";
 const POLL_MS = 15000;
 const STATUS_POLL_MS = 5000;
 /** A final state changes only by a redrive. */
 const SETTLED_POLL_MS = 60000;
-const OVERDUE_MS = 60000;
+export const OVERDUE_MS = 60000;
 const SCHEDULES_MAX = 200;
 /** Redis scans all of its keys for the prefix, so a large cache takes several polls. */
 const PAGES_PER_POLL = 20;
@@ -51,11 +51,11 @@ async function read(key) {
     messageId: text(marker.message_id),
     request: isOwn ? text(marker.request) : null,
   };
-  const times = { last: sent_s * 1000, next: next_s * 1000 };
+  const times = { last: sent_s * 1000, next: next_s * 1000, readAt: Date.now() };
   return [{ key, ...names, task: text(task), cron, ...times, ...sending }];
 }
 
-async function load(prefix, previous) {
+export async function loadDeclared(prefix, previous) {
   const keys = new Set(previous?.rows.map(({ key }) => key));
   let after = previous?.after;
   for (let pages = PAGES_PER_POLL; pages && keys.size <= SCHEDULES_MAX; pages--) {
@@ -72,8 +72,8 @@ async function load(prefix, previous) {
   return { rows, after, isCut, isScanned: !after || previous?.isScanned };
 }
 
-async function loadStored(queue, prefix, cursor) {
-  const query = { queue_prefix: queue, prefix, cursor, limit: STORED_PAGE_SIZE };
+export async function loadStored(filter) {
+  const query = { ...filter, limit: STORED_PAGE_SIZE };
   const { items, next } = await queues.get("queues:schedules", query);
   const rows = items.map((item) => ({
     ...item,
@@ -81,12 +81,14 @@ async function loadStored(queue, prefix, cursor) {
     cron: item.timezone === "UTC" ? item.cron : `${item.cron} ${item.timezone}`,
     last: item.last_run_ms,
     next: item.next_run_ms,
+    readAt: Date.now(),
     messageId: item.last_task_id,
   }));
   return { rows, next };
 }
 
-const isOverdue = ({ next }) => next > 0 && next < Date.now() - OVERDUE_MS;
+/** A schedule does not become overdue merely because its row can no longer be read. */
+export const isOverdue = ({ next, readAt }) => next > 0 && next < readAt - OVERDUE_MS;
 const time = (unixMs, relative) =>
   html`<div class="lines nowrap">${relative}<small class="wide">${dateTime(unixMs)}</small></div>`;
 
@@ -247,7 +249,11 @@ function ScheduleTable({ rows, empty, actions }) {
 }
 
 function StoredSchedules({ queue, name, cursor }) {
-  const poll = usePoll(() => loadStored(queue, name, cursor), [queue, name, cursor], POLL_MS);
+  const poll = usePoll(
+    () => loadStored({ queue_prefix: queue, prefix: name, cursor }),
+    [queue, name, cursor],
+    POLL_MS,
+  );
   const empty = html`<${Empty} title="No stored schedules">
     An application creates one with ${code("worker.schedules.set()")}.
   <//>`;
@@ -263,7 +269,7 @@ function StoredSchedules({ queue, name, cursor }) {
 
 export function Schedules({ parameters: { queue, name, cursor } }) {
   const prefix = PREFIX + (queue ?? "");
-  const poll = usePoll((previous) => load(prefix, previous), [prefix], POLL_MS);
+  const poll = usePoll((previous) => loadDeclared(prefix, previous), [prefix], POLL_MS);
   const page = ({ rows, isCut, isScanned }) => {
     const empty = html`<${Empty} title=${isScanned ? "No schedules" : "No schedules found so far"}>
       A schedule of ${code("worker.schedule()")} or of Django tasks appears once its worker has started.

@@ -1,6 +1,7 @@
 // The wait-for graph. Arrows lead from a waiter to a lock, and from a lock to its holder.
 
-import { Card, Empty } from "../components.js";
+import { locks, usePoll } from "../api.js";
+import { Card, Empty, Loaded } from "../components.js";
 import { clientName, shorten } from "../format.js";
 import { html } from "../preact.js";
 import { link } from "../router.js";
@@ -94,8 +95,14 @@ function box({ x, y, label, process, isLock, to }) {
 }
 
 /** Draws the parts of the graph that contain `lock`, or a lock whose name starts with `prefix`. */
-export function WaitGraph({ waits, lock, prefix = "" }) {
-  if (!waits) return null;
+export function WaitGraph({ lock, prefix = "" }) {
+  const poll = usePoll(() => locks.get("locks:waits"), []);
+  return html`<${Loaded} poll=${poll} title="The wait-for graph could not be read." isQuiet>
+    ${(waits) => graphCard(waits, lock, prefix)}
+  <//>`;
+}
+
+function graphCard(waits, lock, prefix) {
   const wanted = (name) => (lock ? name === lock : name.startsWith(prefix));
   const edges = [...waits.edges].sort((a, b) => wanted(b.lock) - wanted(a.lock));
   const parts = connectedParts(edges.slice(0, EDGES_MAX)).filter((part) =>

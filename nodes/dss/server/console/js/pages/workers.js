@@ -1,6 +1,6 @@
 // The workers with their running and finished tasks, for one queue or for all.
 
-import { forEachLimited, queues, usePoll } from "../api.js";
+import { forEachLimited, isTransient, queues, usePoll } from "../api.js";
 import { useScope } from "../cluster.js";
 import {
   badge,
@@ -9,12 +9,13 @@ import {
   Empty,
   Header,
   Loaded,
+  MissingNodes,
   meter,
   muted,
   nameLink,
   Table,
 } from "../components.js";
-import { ago, duration, list, number, shorten } from "../format.js";
+import { ago, duration, number, shorten } from "../format.js";
 import { html } from "../preact.js";
 import { statusOf } from "../tasks/operations.js";
 import { frameworkName, fromRunning, STATES as TASK_STATES, taskLines } from "../tasks/rows.js";
@@ -64,44 +65,51 @@ function useAttempts(name, field, queue) {
     const tasks = new Map([...(previous?.tasks ?? [])].filter(([key]) => attempts.has(key)));
     const missing = [...attempts].filter(([key]) => !tasks.has(key)).slice(0, LOOKUPS_PER_POLL);
     await forEachLimited(missing, CONCURRENT_LOOKUPS, async ([key, attempt]) => {
-      // A row is useful without its arguments, so a failed lookup is not retried.
-      tasks.set(key, (await lookUp(attempt).catch(() => null))?.task);
+      // A row is useful without its arguments. The next poll retries a transient failure.
+      await lookUp(attempt).then(
+        ({ task }) => tasks.set(key, task),
+        (error) => isTransient(error) || tasks.set(key, undefined),
+      );
     });
     return { ...listing, tasks, taskOf: (attempt) => tasks.get(keyOf(attempt)) };
   }
   return usePoll(load, [queue]);
 }
 
-/** A card for one of the listings. `children(data)` replaces the plain table. */
-function Listing({ title, note, poll, field = "items", columns, empty, children }) {
-  const { missing_nodes: missing = [], total, items } = poll.data ?? {};
+/** A card for one of the listings. `children(data, empty)` renders its table. */
+function Listing({ title, note, poll, empty, children }) {
+  const { total, items } = poll.data ?? {};
   const notes = [
     note,
     total > items?.length && `Showing ${number(items.length)} of ${number(total)}.`,
-    missing.length > 0 && `Without those of ${list(missing)}.`,
   ];
-  const table = (found) =>
-    html`<${Table} columns=${columns} rows=${found[field]} empty=${html`<${Empty} title=${empty} />`} />`;
+  function content(found) {
+    const missing = found.missing_nodes;
+    const none = html`<${Empty} title=${missing.length ? "None on the nodes that responded" : empty} />`;
+    return html`<${MissingNodes} ids=${missing} />${children(found, none)}`;
+  }
   return html`<${Card} title=${title} note=${notes.filter(Boolean).join(" ")}>
-    <${Loaded} poll=${poll}>${children ?? table}<//>
+    <${Loaded} poll=${poll}>${content}<//>
   <//>`;
 }
+
+const tableOf = (field, columns) => (found, empty) =>
+  html`<${Table} columns=${columns} rows=${found[field]} empty=${empty} />`;
 
 function Tasks({ name }) {
   const running = useAttempts("running", "items", name);
   const finished = useAttempts("finished", "recent", name);
   const queue = !name && ["Queue", (one) => queueLink(one.queue), "wide"];
-  function runningTable({ items, taskOf }) {
+  function runningTable({ items, taskOf }, empty) {
     const rows = items.map((one) => ({
       ...fromRunning(one),
       ...(taskOf(one) && { task: taskOf(one) }),
     }));
     return html`<${TaskTable} rows=${rows} columns=${[queue]}
-      sourcesFor=${() => ({ sources: [runningSource(name)] })}
-      empty=${html`<${Empty} title="No worker reports a running task" />`} />`;
+      sourcesFor=${() => ({ sources: [runningSource(name)] })} empty=${empty} />`;
   }
-  function finishedTask(one) {
-    const task = finished.data.taskOf(one) ?? { name: one.name || "Message" };
+  function finishedTask(one, taskOf) {
+    const task = taskOf(one) ?? { name: one.name || "Message" };
     return taskLines({ task: { ...task, id: one.task_id } });
   }
   const count = (outcome, kind) => [OUTCOMES[outcome][0], (one) => number(one[outcome]), kind];
@@ -116,21 +124,24 @@ function Tasks({ name }) {
     ["Mean", (one) => duration(one.mean_ms), "number"],
     ["Longest", (one) => duration(one.max_ms), "number wide"],
   ];
-  const recentColumns = [
-    ["Task", finishedTask],
+  const recentColumns = (taskOf) => [
+    ["Task", (one) => finishedTask(one, taskOf)],
     queue,
     ["Outcome", (one) => outcomeOf(one)],
     ["Worker", (one) => text(one.process), "wide"],
     ["Took", (one) => duration(one.duration_ms), "number wide"],
     ["Ended", (one) => ago(one.ago_ms), "number wide"],
   ];
-  const recent = html`<${Listing} title="Recent attempts" poll=${finished} field="recent"
-    note="The last ten that succeeded, and the last ten that did not." columns=${recentColumns} />`;
+  const recentTable = (found) => tableOf("recent", recentColumns(found.taskOf))(found);
+  const recent = html`<${Listing} title="Recent attempts" poll=${finished}
+    note="The last ten that succeeded, and the last ten that did not.">${recentTable}<//>`;
+  const hasRecent = (finished.data ?? finished.outdated?.data)?.recent.length > 0;
   return html`
-    <${Listing} title="Running tasks" note="Longest first." poll=${running}>${runningTable}<//>
+    <${Listing} title="Running tasks" note="Longest first." poll=${running}
+      empty="No worker reports a running task">${runningTable}<//>
     <${Listing} title="Finished tasks" note="Attempts since the queue nodes started." poll=${finished}
-      field="totals" columns=${totalColumns} empty="No worker has reported a finished task" />
-    ${finished.data?.recent.length > 0 && recent}`;
+      empty="No worker has reported a finished task">${tableOf("totals", totalColumns)}<//>
+    ${hasRecent && recent}`;
 }
 
 /** The page of all workers, or with `queue` the tab of one queue. */
@@ -145,7 +156,7 @@ export function Workers({ queue: { name } = {} }) {
   ];
   return html`
     ${!name && html`<${Header} title="Workers" />`}
-    <${Listing} title="Workers" poll=${useListing("workers", name)} columns=${columns}
-      empty="No worker is connected" />
+    <${Listing} title="Workers" poll=${useListing("workers", name)}
+      empty="No worker is connected">${tableOf("items", columns)}<//>
     ${allows("queue.peek", name) && html`<${Tasks} name=${name} />`}`;
 }

@@ -38,6 +38,8 @@ class _Read(msgspec.Struct, frozen=True):
     after: tuple[str, str]
     """The queue and the name of the last schedule of the previous page."""
     limit: int
+    due_by_ms: int | None = None
+    """If set, the page has only schedules that are due by this time."""
 
 
 READ: Final = Method[_Read, list[Listed] | None]("queue.schedules")
@@ -67,9 +69,18 @@ class ScheduleReader:
         ]
 
     async def page(
-        self, entries: Sequence[QueueEntry], prefix: str, after: tuple[str, str], limit: int
+        self,
+        entries: Sequence[QueueEntry],
+        prefix: str,
+        after: tuple[str, str],
+        limit: int,
+        due_by_ms: int | None = None,
     ) -> list[Listed]:
-        """Return the first schedules of some queues, ordered by queue and name."""
+        """Return the first schedules of some queues, ordered by queue and name.
+
+        With `due_by_ms`, return up to `limit` of those that are due by then instead. They need not
+        be the first ones, so `prefix` and `after` must be empty.
+        """
         queues = defaultdict[int, list[tuple[str, int]]](list)
         for entry in entries:
             for partition in self._partitions.layout(entry) if entry.name >= after[0] else ():
@@ -77,7 +88,8 @@ class ScheduleReader:
         found: list[Listed] = []
         # The partitions are read one at a time, so that at most two pages are in memory.
         for partition, named in queues.items():
-            found += await self._read(_Read(partition, sorted(named), prefix, after, limit))
+            request = _Read(partition, sorted(named), prefix, after, limit, due_by_ms)
+            found += await self._read(request)
             found = sorted(found, key=lambda item: (item.queue, item.schedule.name))[:limit]
         return found
 
@@ -120,7 +132,11 @@ class ScheduleReader:
         for queue, incarnation in request.queues:
             table = machine.schedules.tables.get(queue)
             if table is not None and (machine.configured(queue) or (0, 0))[0] == incarnation:
-                after = request.after[1] if queue == request.after[0] else ""
-                schedules = table.page(request.prefix, after, request.limit - len(found))
+                remaining = request.limit - len(found)
+                if request.due_by_ms is None:
+                    after = request.after[1] if queue == request.after[0] else ""
+                    schedules = table.page(request.prefix, after, remaining)
+                else:
+                    schedules = table.due(request.due_by_ms, (0, ""), remaining)
                 found += [Listed(queue, schedule) for schedule in schedules]
         return found

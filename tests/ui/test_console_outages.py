@@ -1,0 +1,386 @@
+"""The web console never shows a failed or outdated read as a fact.
+
+A page is either loaded during a fault, or is open when the fault begins. The browser's clock is
+advanced to the next poll, so that no test waits for an interval or a timeout.
+"""
+
+import json
+import re
+import signal
+import time
+from contextlib import contextmanager
+from hashlib import sha256
+from urllib.parse import urlsplit
+
+import pytest
+from console_page import SCOPED_TOKEN, TOKENS, expect
+
+from dss.client import Worker, sync
+from helpers.processes.dss_serve import Serve
+from helpers.waiting import wait_until
+from tools.cluster.http import http
+
+pytestmark = pytest.mark.ui
+
+PAGES = {
+    "overview": "mails: 1 dead letter",
+    "locks": "importer",
+    "locks/orders": "Still held",
+    "queues": "mails",
+    "queues?tab=ring": "No partition is moving",
+    "queues/mails": "Busiest keys",
+    "queues/mails?tab=messages&key=tenant": "waiting-mail",
+    "queues/mails?tab=workers": "No worker is connected",
+    "queues/mails?tab=dead": "failed-mail",
+    "queues/mails?tab=history": "failed-mail",
+    "tasks?search=mail": "waiting-mail",
+    "workers": "No worker is connected",
+    "schedules": "yearly-report",
+    "cache": "price",
+    "cache/price": "1234",
+    "raft": "elected",
+}
+"""Each page's route, and a text that it shows once it has loaded."""
+REFUSAL = "the test refuses this read"
+DASH = "\N{EN DASH}"
+API = "**/ui/api/**"
+LONGEST_POLL_MS = 30_000
+CURRENT_DATA = """main => [...main.querySelectorAll(".empty, .stat, .badge, table, .facts, svg")]
+    .filter((one) => !one.closest(".outdated")).map((one) => one.textContent)"""
+
+
+class Server(Serve):
+    """`dss serve` with tokens that a test can change."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self._tokens_file = folder / "tokens.json"
+        self.accept(TOKENS)
+
+    def accept(self, tokens):
+        entries = [
+            {"name": role, "role": role, "sha256": sha256(token.encode()).hexdigest()}
+            for role, token in tokens.items()
+        ]
+        new = self._tokens_file.with_suffix(".new")
+        new.write_text(json.dumps(entries))
+        new.replace(self._tokens_file)
+
+    def start(self):
+        super().start(AUTH_TOKENS_FILE=str(self._tokens_file))
+
+    @contextmanager
+    def stopped(self):
+        self.kill()
+        try:
+            yield
+        finally:
+            self.start()
+
+    @contextmanager
+    def frozen(self):
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    """A server on which every page has something to show."""
+    started = Server(tmp_path_factory.mktemp("outages"))
+    try:
+        started.start()
+        with sync.connect(started.url, token=TOKENS["client"], name="importer") as client:
+            queue = client.queue("mails")
+            queue.create(fair=True, history=3_600)
+            queue.send("failed-mail")
+            queue.reject(*queue.receive(wait=30), reason="no such user")
+            queue.send("waiting-mail", key="tenant", delay=7_000)
+            worker = Worker(client, queue="mails")
+            worker.schedules.set("yearly-report", worker.task("report")(print).prepare(), "@yearly")
+            marker = {"run_s": time.time(), "cron": "@daily", "next_s": time.time() + 86_400}
+            client.cache.set("dss/schedules/mails/daily-report", marker)
+            client.cache.set("price", 1234)
+        yield started
+    finally:
+        started.kill()
+
+
+@pytest.fixture
+def owner(server):
+    with sync.connect(server.url, token=TOKENS["client"], name="importer") as client:
+        yield client
+
+
+@pytest.fixture
+def tab(new_console, server):
+    """A signed-in console whose clock the test can advance."""
+    console = new_console(server.url)
+    console.page.clock.install()
+    console.open("raft")
+    wait_for_page(console, "raft")
+    return console
+
+
+@pytest.fixture
+def held_lock(owner):
+    owner.lock("orders", wait=90).acquire()
+
+
+def wait_for_page(console, route):
+    main = console.page.locator("main")
+    expect(main).to_contain_text(PAGES[route])
+    expect(main.get_by_text(re.compile("Loading…|Checking|Searching…"))).to_have_count(0)
+    expect(main.locator(".read-problem, .outdated")).to_have_count(0)
+
+
+def visit(console, route):
+    """Open a page without a reload, and without the data of its previous visit."""
+    console.open("nowhere", None)
+    expect(console.page.get_by_text("There is no such page")).to_be_visible()
+    console.open(route, None)
+
+
+def advance_until(console, locator):
+    """Let the browser's time pass until `locator` is visible."""
+
+    def is_visible():
+        console.page.clock.fast_forward(LONGEST_POLL_MS)
+        console.page.wait_for_timeout(100)
+        return locator.first.is_visible()
+
+    wait_until(f"{locator} is visible", is_visible, 60)
+
+
+def assert_nothing_is_current(console):
+    page = console.page
+    assert page.locator("main").evaluate(CURRENT_DATA) == []
+    assert not re.search(r"\b[Hh]ealthy|Ready\b(?! )", page.locator("#app").inner_text())
+
+
+def refuse(status):
+    return lambda route: route.fulfill(status=status, json={"detail": REFUSAL})
+
+
+@pytest.fixture
+def open_pages(new_console, server, held_lock):
+    """Every page in its own tab, because a real outage affects all of them at once."""
+    consoles = {}
+    for route in PAGES:
+        console = consoles[route] = new_console(server.url)
+        if len(consoles) == 1:
+            console.page.clock.install()  # All tabs share it.
+        console.open(route)
+        wait_for_page(console, route)
+    return consoles
+
+
+@pytest.mark.parametrize("fault", ["frozen", "stopped"])
+def test_outage__marks_every_open_page_as_outdated_until_it_ends(
+    open_pages, server, fault, tmp_path
+):
+    with getattr(server, fault)():
+        for console in open_pages.values():
+            advance_until(console, console.page.get_by_text("The grey data below is from"))
+            advance_until(console, console.page.locator("main > .read-problem"))
+            assert_nothing_is_current(console)
+        overview = open_pages["overview"]
+        expect(overview.card("Problems")).to_contain_text("The state of the cluster is unknown")
+        if fault == "stopped":
+            banner = overview.page.locator("main > .read-problem")
+            expect(banner).to_contain_text(f"connection to 127.0.0.1:{server.port} is lost")
+            # The nodes of `dss serve` have only internal ports, and have stopped with it.
+            expect(banner.get_by_role("link")).to_have_count(0)
+        for route in ("overview", "queues/mails"):
+            open_pages[route].check_widths(tmp_path / route.replace("/", "-"))
+    for console in open_pages.values():
+        advance_until(console, console.page.get_by_text("All nodes healthy"))
+        expect(console.page.locator(".read-problem, .outdated")).to_have_count(0)
+
+
+@pytest.mark.parametrize("fault", ["frozen", "stopped"])
+def test_page_that_is_opened_during_an_outage__shows_no_data(tab, server, fault):
+    with getattr(server, fault)():
+        for route in PAGES:
+            visit(tab, route)
+            advance_until(tab, tab.page.locator("main > .read-problem"))
+            assert_nothing_is_current(tab)
+            assert not tab.page.locator(".empty", has_not_text="No requests yet").count(), route
+
+
+@pytest.mark.parametrize("status", [503, 403])
+def test_server_that_refuses_every_read__leaves_no_page_current(tab, held_lock, status):
+    page = tab.page
+    for route, text in PAGES.items():
+        visit(tab, route)
+        wait_for_page(tab, route)
+        page.route(API, refuse(status))
+        advance_until(tab, page.locator("main > .read-problem", has_text=REFUSAL))
+        assert_nothing_is_current(tab)
+        if status == 403:
+            assert text not in page.locator("main").inner_text()
+        page.unroute(API)
+        # After a 503, the page may already have recovered by itself.
+        page.locator("main > .read-problem button").evaluate_all("all => all[0]?.click()")
+        wait_for_page(tab, route)
+
+
+@pytest.mark.parametrize("route", PAGES)
+def test_any_one_read_that_is_refused__is_reported_on_its_page(tab, held_lock, route):
+    page, paths = tab.page, set()
+    tab.open("nowhere", None)
+    expect(page.get_by_text("There is no such page")).to_be_visible()
+    page.on("request", lambda request: paths.add(urlsplit(request.url).path))
+    tab.open(route, None)
+    wait_for_page(tab, route)
+    reads = sorted(path for path in paths if not path.endswith(("/v1/cluster", "/v1/node")))
+    assert reads
+    for path in reads:
+        for status in (503, 403):
+            page.route(lambda url, path=path: urlsplit(url).path == path, refuse(status))
+            visit(tab, route)
+            expect(page.locator("main")).to_contain_text(REFUSAL)
+            expect(page.get_by_text("Healthy", exact=True)).to_have_count(0)
+            page.unroute_all(behavior="wait")
+
+
+def test_read_that_fails_later__greys_only_its_own_data_and_withdraws_its_badge(
+    tab, held_lock, tmp_path
+):
+    page = tab.open("locks/orders", None)
+    expect(page.locator(".page-header .badge")).to_have_text("exclusive")
+    page.route("**/explain", refuse(503))
+    advance_until(tab, page.get_by_text(REFUSAL))
+    expect(page.locator(".outdated")).to_contain_text("importer")
+    assert page.locator("main").evaluate(CURRENT_DATA) == []
+
+    page.route("**/locks?*", refuse(503))
+    tab.open("locks", None)
+    expect(tab.card("Held locks")).to_contain_text(REFUSAL)
+    expect(page.locator(".outdated")).to_have_count(0)
+    tab.check_widths(tmp_path / "locks")
+
+
+def test_read_that_hangs__is_marked_late_before_it_times_out(tab):
+    page = tab.open("queues", None)
+    wait_for_page(tab, "queues")
+    page.route("**/queues?*", lambda route: None)
+    advance_until(tab, tab.card("All queues").locator(".read-problem"))
+    expect(page.locator(".outdated")).to_contain_text("mails")
+    expect(tab.card("All queues")).not_to_contain_text("1 queue")
+
+
+@pytest.mark.parametrize("role", ["lock", "cache"])
+def test_node_whose_status_is_refused__is_unknown_and_counts_as_no_zero(tab, role, tmp_path):
+    page = tab.page
+    page.route(f"**/nodes/{role}-1/v1/node?*", refuse(429))
+    page.reload()
+    tab.open("overview", None)
+    expect(tab.card("Problems")).to_contain_text(f"The state of {role}-1 is unknown")
+    expect(tab.row(f"{role}-1")).to_contain_text("Unknown")
+    tab.check_widths(tmp_path / "overview")
+    tab.open({"lock": "locks", "cache": "cache"}[role], None)
+    expect(page.locator(".stat dt + dd").first).to_have_text(DASH)
+    assert set(page.locator(".stat dt + dd").all_inner_texts()) == {DASH}
+    tab.check_widths(tmp_path / role)
+
+
+def test_workers_of_a_missing_node__are_not_reported_as_absent(tab):
+    partial = {"items": [], "total": 0, "missing_nodes": ["queue-2"]}
+    tab.page.route("**/queues:workers", lambda route: route.fulfill(json=partial))
+    tab.open("workers", None)
+    expect(tab.card("Workers")).to_contain_text("The data of queue-2 could not be read")
+    expect(tab.card("Workers")).not_to_contain_text("No worker is connected")
+
+
+def test_backlog_whose_workers_cannot_be_read__gets_no_guessed_advice(tab):
+    backlog = {"name": "old", "ready": 1, "consumers": 1, "oldest_ready_age_ms": 90_000}
+    tab.page.route("**/queues?sort=*", lambda route: route.fulfill(json={"items": [backlog]}))
+    tab.page.route("**/queues:workers", refuse(503))
+    tab.open("overview", None)
+    problem = tab.card("Problems").get_by_role("listitem").filter(has_text="old:")
+    expect(problem).to_contain_text("The cause is unknown")
+
+
+def test_overview__is_healthy_only_after_every_check(tab):
+    page, held = tab.page, []
+    page.route("**/queues?sort=*", lambda route: route.fulfill(json={"items": []}))
+    page.route("**/locks:waits", lambda route: held.append(route), times=1)
+    tab.open("overview", None)
+    expect(tab.card("Problems")).to_contain_text("Reading the locks…")
+    expect(page.get_by_text("Healthy", exact=True)).to_have_count(0)
+    held[0].continue_()
+    expect(page.get_by_text("Healthy", exact=True)).to_be_visible()
+
+
+def test_overview__lists_overdue_schedules_of_both_kinds(tab, owner, tmp_path):
+    def overdue(route):
+        """Pretend that the schedules which are due within centuries have missed their runs."""
+        found = route.fetch(url=route.request.url.replace("due_by_ms=", "due_by_ms=1")).json()
+        for item in found["items"]:
+            item["next_run_ms"] = 1_000 * (time.time() - 7_230)
+        route.fulfill(json=found)
+
+    key = "dss/schedules/mails/abandoned"
+    owner.cache.set(key, {"run_s": 1, "cron": "@hourly", "next_s": time.time() - 3_630})
+    try:
+        tab.page.route("**/queues:schedules?due_by_ms=*", overdue)
+        page, problems = tab.open("overview", None), tab.card("Problems")
+        expect(problems).to_contain_text("mails: the schedule abandoned is overdue by 1 h")
+        expect(problems).to_contain_text("mails: the schedule yearly-report is overdue by 2 h")
+        expect(problems).not_to_contain_text("daily-report")
+        tab.check_widths(tmp_path / "overview")
+        problems.get_by_role("link", name="abandoned").click()
+        expect(tab.row("abandoned")).to_contain_text("Overdue by 1 h")
+        page.unroute_all(behavior="wait")
+    finally:
+        owner.cache.delete(key)
+
+
+def test_overview__says_that_it_checks_only_some_of_very_many_schedules(tab, owner):
+    marker = {"run_s": 1, "cron": "@daily"}
+    markers = {f"dss/schedules/many/{number}": marker for number in range(201)}
+    owner.cache.set_many(markers)
+    try:
+        tab.open("overview", None)
+        expect(tab.card("Problems")).to_contain_text("Only 200 schedules of workers were checked")
+    finally:
+        owner.cache.delete_many(markers)
+
+
+def test_revoked_token__leaves_no_dialog_or_data_over_the_sign_in_page(new_console, server):
+    console = new_console(server.url)
+    page = console.open("queues/mails?tab=messages", "client")
+    console.button("Cancel message").click()
+    expect(page.get_by_role("dialog")).to_be_visible()
+    server.accept({"admin": TOKENS["admin"]})
+    try:
+        expect(page.get_by_text("The cluster rejected the token")).to_be_visible()
+        expect(page).to_have_title("Sign in · DSS")
+        assert "mail" not in page.content()
+        console.sign_in(TOKENS["admin"])
+        expect(console.card("Messages")).to_contain_text("waiting-mail")
+        expect(page.locator("dialog")).to_have_count(0)
+    finally:
+        server.accept(TOKENS)
+        wait_until("the token is accepted again", lambda: accepts(server, TOKENS["client"]), 60)
+
+
+def accepts(server, token):
+    return http("GET", f"{server.url}/v1/node", token=token).status == 200
+
+
+def test_cache_key_that_the_token_may_not_read__is_refused_once(console):
+    page, reads = console.page, []
+    page.clock.install()
+    page.on("request", lambda request: "cache:line" in request.url and reads.append(request.url))
+    console.open("cache/rival%2Fa", None)
+    console.sign_in(SCOPED_TOKEN)
+    states = console.card("MESI state on each node")
+    expect(states).to_contain_text("does not allow cache.read")
+    expect(states.locator(".badge")).to_have_count(0)
+    with page.expect_response("**/v1/cluster"):
+        page.clock.fast_forward(LONGEST_POLL_MS)
+    assert len(reads) == len(set(reads))
