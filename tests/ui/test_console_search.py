@@ -233,7 +233,7 @@ def test_all_tasks_of_one_name__are_cancelled_with_an_exact_count(console, new_q
     for message in queue.receive(2):
         queue.ack(message)
     console.button("Cancel selected", dialog).press("Enter")
-    for text in ("Cancelled 58 of 60 tasks", "Already ended: acknowledged (2 tasks)"):
+    for text in ("Cancelled 58 of 60 tasks", "Ended in another way first (2 tasks)"):
         expect(dialog).to_contain_text(text)
     console.check_widths(tmp_path / "report")
     assert [one.body["task"] for one in queue.peek()] == ["mail.digest", "other"]
@@ -242,22 +242,21 @@ def test_all_tasks_of_one_name__are_cancelled_with_an_exact_count(console, new_q
 
 
 def test_action_on_many__shows_its_progress_and_can_be_stopped(console, new_queue):
-    queue, held = new_queue("stopped", 20), []
-    page = console.open("queues/stopped?tab=messages")
-    page.route("**/tasks/cancel", lambda route: held.append(route))
+    queue, held = new_queue("stopped", 20, history=600), []
+    queue.purge()
+    page = console.open("queues/stopped?tab=history")
+    page.route("**/tasks/rerun", lambda route: held.append(route))
     page.get_by_label("Select all shown").check()
-    with page.expect_request("**/tasks/cancel"):
-        dialog = console.submit("Cancel selected")
-    wait_until("the requests are held", lambda: page.evaluate("1") and len(held) == 4)
+    dialog = console.submit("Run selected again")
+    wait_until("the request is held", lambda: page.evaluate("1") and held)
     held.pop().continue_()
     expect(dialog.get_by_role("status")).to_have_text("1 of 20…")
+    wait_until("the next request is held", lambda: page.evaluate("1") and held)
     console.button("Stop").click()
-    wait_until("the next request is held", lambda: page.evaluate("1") and len(held) == 4)
-    for route in held:
-        route.continue_()
-    for text in ("Cancelled 5 of 20 messages", "Skipped, because you stopped (15 messages)"):
+    held.pop().continue_()
+    for text in ("Resent 2 of 20 messages", "Skipped, because you stopped (18 messages)"):
         expect(dialog).to_contain_text(text)
-    assert len(queue.peek(20)) == 15
+    assert len(queue.peek(20)) == 2
 
 
 def test_selection__runs_only_its_delayed_tasks_now(console, new_queue):

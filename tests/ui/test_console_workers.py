@@ -61,6 +61,7 @@ def test_tasks__are_explained_cancelled_and_run_now(console, reports, tmp_path):
     console.open("queues/reports?tab=workers", None)
     expect(page.get_by_role("heading", level=1)).to_have_text("reports")
     dialog = console.submit("Cancel task", console.row("render"))
+    expect(dialog.get_by_role("heading")).to_have_text("Marked as cancelled, but not stopped yet")
     expect(dialog).to_contain_text("Still running, but will not be retried: it runs in a thread")
     console.check_widths(tmp_path / "not-cancelled")
     console.button("Close").click()

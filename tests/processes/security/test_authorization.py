@@ -130,6 +130,7 @@ ROUTES = {
     "PATCH /v1/queues/{name}/key": ("queue.manage", {"key": "a"}),
     "POST /v1/queues/{name}/key/purge": ("queue.manage", {"key": "a"}),
     "POST /v1/queues/{name}/purge": ("queue.manage", None),
+    "GET /v1/queues/{name}/preview?operation=purge": ("queue.manage", None),
     "PUT /v1/queues/{name}/schedule": ("queue.send", NEW_SCHEDULE),
     **{f"POST /v1/queues/{{name}}/schedule/{op}": ("queue.send", SCHEDULE)
        for op in SCHEDULE_CHANGES},

@@ -11,10 +11,14 @@ import pytest
 from helpers.fakes.http_node import dss
 
 STREAMS = ("stdin", "stdout", "stderr")
+PREVIEW = {"changed": {"waiting": 3}, "is_complete": True, "cutoff": "0-7-9"}
+PREVIEW |= {"exceptions": ["Kept."], "notes": ["A note."]}
 QUESTIONS = {
-    "queue purge jobs": '3 messages of queue "jobs"?',
-    "queue purge jobs --dead": '5 dead letters of queue "jobs"?',
-    "queue drop jobs --contains timeout": "--contains timeout",
+    "queue purge jobs": 'purge 3.\nKept.\nA note.\npurge queue "jobs"?',
+    "queue purge jobs --key k": "purge&key=k 3.",
+    "queue purge jobs --dead": "drop 3.",
+    "task cancel jobs --name mail": "cancel&name=mail 3.",
+    "queue drop jobs --contains timeout": "drop&contains=timeout 3.",
     "cache delete-many --prefix=": "all cache keys?",
     "cache delete-many --prefix= --no-keep-control-state": "all cache keys, including",
     "cache delete-many --prefix celery/": "including any that tasks need",
@@ -31,10 +35,15 @@ QUESTIONS = {
 def execute(serve, monkeypatch, capsys):
     """Return a function that runs a command, and returns its question and whether it wrote."""
     nodes = [{"id": "lock-2", "role": "lock", "url": "http://127.0.0.1:1"}]
+
+    def describe(_):
+        conditions = node.requests[-1][0].partition("operation=")[2]
+        return 200, PREVIEW | {"effect": f"{conditions} 3."}
+
     node = serve({
-        "GET /v1/queues/jobs/stats": (200, {"ready": 1, "delayed": 2, "leased": 9, "dead": 5}),
-        "GET /v1/queues/idle/stats": (200, {"ready": 0, "leased": 9, "dead": 0}),
-        "GET /v1/queues/lost/stats": (200, {"ready": 0, "dead": 0, "leaderless_partitions": 1}),
+        "GET /v1/queues/jobs/preview.*": describe,
+        "GET /v1/queues/idle/preview.*": (200, PREVIEW | {"changed": {}}),
+        "GET /v1/queues/lost/preview.*": (404, {"code": "not_found", "detail": "no such route"}),
         "GET .*": (200, {"nodes": [one | {"node_id": "queue-1"} for one in nodes], "groups": []}),
         ".*": (403, {"code": "forbidden", "detail": "denied"}),
     })  # fmt: skip
@@ -48,7 +57,17 @@ def execute(serve, monkeypatch, capsys):
         question = capsys.readouterr().err.rpartition("[y/N]")[0]
         return question, any(not request.startswith("GET") for request, _ in node.requests)
 
+    command.requests = node.requests
     return command
+
+
+@pytest.mark.parametrize(
+    "line",
+    [line for line in QUESTIONS if line.startswith("queue")] + ["queue purge idle"],
+)
+def test_confirmed_command__is_limited_to_what_was_counted(execute, line):
+    execute(line, "y")
+    assert execute.requests[-1][1]["cutoff"] == PREVIEW["cutoff"]
 
 
 @pytest.mark.parametrize("line", QUESTIONS)

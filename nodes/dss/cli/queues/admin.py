@@ -3,29 +3,26 @@
 import argparse
 import sys
 import time
-from collections import Counter
 from contextlib import suppress
 from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.base.escapes import escape_controls
-from dss.base.journals import PARENT_HEADER
 from dss.base.limits import LIST_ITEMS_MAX, SWEEP_WAIT_MS
 from dss.base.names import is_internal_queue
-from dss.cli.common.confirmation import can_ask, confirm, should_ask
+from dss.cli.common.confirmation import can_ask, should_ask
 from dss.cli.common.http import CliError, query
 from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import Output, duration
 from dss.cli.common.suggestions import command
 from dss.cli.queues import keys
 from dss.cli.queues.nodes import QueueClient, dead_match, summary_of
+from dss.cli.queues.previews import confirm_operation, preview
 from dss.cli.queues.rates import format_setting, with_timed_pause
 from dss.cli.queues.states import count_label
 from dss.cli.queues.task_status import message_ids
 
 _LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
-_PURGED_STATES: Final = ("ready", "delayed", "behind")
-_NOUNS: Final = {"dead": "dead letter", "history": "ended task"}
 _INTERNAL: Final = "this internal queue records which queues Celery's exchanges route to"
 _SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
 """The header that names the source queue of a message in a dead-letter queue."""
@@ -146,19 +143,21 @@ def redrive(args: argparse.Namespace) -> int:
     hint = _orphan_hint(args, client) if args.to is None else ""
     if found["count"] < len(args.id):
         raise CliError(hint or _NOT_DEAD, EXIT_FAILED)
-    for text in filter(None, (hint, "" if args.id else _children_hint(args, client))):
+    for text in filter(None, (hint, "" if args.id else _children_hint(args))):
         print(escape_controls(text), file=sys.stderr)
     return 0
 
 
-def _children_hint(args: argparse.Namespace, client: QueueClient) -> str:
-    """Return a hint if the oldest remaining dead letters include a child, or else ""."""
+def _children_hint(args: argparse.Namespace) -> str:
+    """Return a hint if children of workflows remain among the selected dead letters, or else ""."""
     with suppress(CliError):  # the redrive succeeded, and the hint is optional
-        page = client.request("GET", args.queue, f"/dead{query(limit=_ORPHAN_SCAN_LIMIT)}").json()
-        if any(PARENT_HEADER in letter.get("headers", {}) for letter in page["items"]):
+        found = preview(args, "redrive", to=args.to, **dead_match(args))
+        if count := found["kept"].get("children"):
+            amount = f"{count:,}" if found["is_complete"] else f"at least {count:,}"
             return (
-                "children of workflows were not requeued, because their runs may have handled the "
-                "failures. Redrive a failed run to retry its children, or give a child's id"
+                f"children of workflows were not requeued ({amount}), "
+                "because their runs may have handled the failures. Redrive a failed run to retry "
+                "its children, or give a child's id"
             )
     return ""
 
@@ -201,7 +200,8 @@ def drop(args: argparse.Namespace) -> int:
         )
     if not args.id and should_ask(args):
         conditions = " ".join(f"--{name} {value}" for name, value in selection["match"].items())
-        confirm(f'delete all dead letters of queue "{args.queue}" that match {conditions}?')
+        question = f'delete the dead letters of queue "{args.queue}" that match {conditions}?'
+        selection |= confirm_operation(args, question, "drop", **selection["match"])
     if _drop(args, selection) < len(set(args.id)):
         raise CliError(_NOT_DEAD, EXIT_FAILED)
     return 0
@@ -223,21 +223,25 @@ def purge(args: argparse.Namespace) -> int:
     if is_internal_queue(args.queue) and not args.dead:
         Output(args.json).show({"count": 0}, f"0 messages deleted: {_INTERNAL}")
         return 0
-    if should_ask(args) and (held := _contents(args, ("dead",) if args.dead else _PURGED_STATES)):
-        confirm(f'delete the {held} of queue "{args.queue}"?')
+    cutoff: dict[str, str] = {}
+    if should_ask(args) and args.dead:
+        cutoff = confirm_operation(
+            args, f'delete the dead letters of queue "{args.queue}"?', "drop"
+        )
+    elif should_ask(args):
+        cutoff = confirm_operation(args, f'purge queue "{args.queue}"?', "purge")
     if args.dead:
-        _drop(args, {"all": True})
+        _drop(args, {"all": True, **cutoff})
         return 0
-    found = QueueClient(args).request("POST", args.queue, "/purge", {}, SWEEP_WAIT_MS).json()
-    line = f"{_count(found, 'message')} deleted; leased messages and dead letters were kept"
+    found = QueueClient(args).request("POST", args.queue, "/purge", cutoff, SWEEP_WAIT_MS).json()
+    line = f"{_count(found, 'message')} deleted; {keys.KEPT_BY_PURGE}"
     Output(args.json).show(found, line)
     return 0
 
 
 def delete(args: argparse.Namespace) -> int:
-    if can_ask(args) and (held := _contents(args, (*_LIVE_STATES, "dead", "history"))):
-        warning = f" ({_INTERNAL})" if is_internal_queue(args.queue) else ""
-        confirm(f'delete queue "{args.queue}" with its {held}{warning}?')
+    if can_ask(args):
+        confirm_operation(args, f'delete queue "{args.queue}"?', "delete")
     QueueClient(args).request("DELETE", args.queue)
     line = f'queue "{args.queue}" deleted'
     with suppress(CliError):  # Normally the queue is gone.
@@ -245,17 +249,6 @@ def delete(args: argparse.Namespace) -> int:
             line += f", and created again without messages, because {managed['by']} declares it"
     Output(args.json).show({"name": args.queue}, line)
     return 0
-
-
-def _contents(args: argparse.Namespace, states: tuple[str, ...]) -> str:
-    """Describe the queue's messages in these states. Return "" if there certainly are none."""
-    stats = QueueClient(args).request("GET", args.queue, "/stats").json()
-    if stats.get("leaderless_partitions"):
-        return "unknown number of messages"
-    counts: Counter[str] = Counter()
-    for state in states:
-        counts[_NOUNS.get(state, "message")] += stats.get(state, 0)
-    return " and ".join(_count({"count": count}, noun) for noun, count in counts.items() if count)
 
 
 def _count(found: dict[str, Any], noun: str) -> str:

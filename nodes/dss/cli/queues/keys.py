@@ -1,16 +1,19 @@
 """The `dss queue` commands that pause a queue, and that inspect and control one of its keys."""
 
 import argparse
-from typing import Any
+from typing import Any, Final
 
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import SWEEP_WAIT_MS
-from dss.cli.common.confirmation import confirm, should_ask
+from dss.cli.common.confirmation import should_ask
 from dss.cli.common.http import CliError, query
 from dss.cli.common.output import Output, duration
 from dss.cli.queues.nodes import QueueClient
+from dss.cli.queues.previews import confirm_operation
 from dss.cli.queues.rates import format_setting, with_timed_pause
 from dss.cli.queues.states import count_label
+
+KEPT_BY_PURGE: Final = "leased messages and the queue's own dead letters were kept"
 
 
 def pause(args: argparse.Namespace) -> int:
@@ -85,12 +88,11 @@ def _stats(args: argparse.Namespace) -> Any:
 def purge(args: argparse.Namespace) -> int:
     if args.dead:
         raise CliError("--key does not apply to --dead. Drop the dead letters by id", EXIT_USAGE)
+    body = {"key": args.key}
     if should_ask(args):
-        confirm(f"delete all waiting messages of {_subject(args)}?")
-    client, body = QueueClient(args), {"key": args.key}
-    found = client.request("POST", args.queue, "/key/purge", body, SWEEP_WAIT_MS).json()
-    kept = "leased messages and dead letters were kept"
-    return _show(args, found, f"purged: {found['count']} deleted; {kept}")
+        body |= confirm_operation(args, f"purge {_subject(args)}?", "purge", key=args.key)
+    found = QueueClient(args).request("POST", args.queue, "/key/purge", body, SWEEP_WAIT_MS).json()
+    return _show(args, found, f"purged: {found['count']} deleted; {KEPT_BY_PURGE}")
 
 
 def _subject(args: argparse.Namespace) -> str:

@@ -7,12 +7,13 @@ from typing import Any, Final
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_USAGE
 from dss.base.limits import SWEEP_WAIT_MS, WAIT_MS_MAX
 from dss.base.task_states import UNFINISHED, TaskState
-from dss.cli.common.confirmation import confirm, should_ask
+from dss.cli.common.confirmation import should_ask
 from dss.cli.common.http import CliError, Problem
 from dss.cli.common.output import Output
 from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient, warn, with_retries
 from dss.cli.queues.peek import search_query
+from dss.cli.queues.previews import confirm_operation
 from dss.cli.queues.task_status import LOOKUP_WAIT_MS, Status, ending, is_run, subject, unknown_task
 
 START_REPORT_S: Final = 2.0
@@ -136,7 +137,9 @@ def _cancel_many(args: argparse.Namespace, conditions: dict[str, str]) -> int:
     if should_ask(args):
         words = " ".join(f"--{name} {value}" for name, value in conditions.items())
         matching = words and f" that match {words}"
-        confirm(f'cancel all unfinished tasks and messages of queue "{args.queue}"{matching}?')
+        question = f'cancel all unfinished tasks and messages of queue "{args.queue}"{matching}?'
+        substring = "true" if args.substring else None
+        confirm_operation(args, question, "cancel", substring=substring, **conditions)
     # It is not retried, because a second request would also cancel tasks that were sent later.
     client = QueueClient(args)
     counts = client.request("POST", args.queue, "/tasks/cancel-many", body, SWEEP_WAIT_MS).json()

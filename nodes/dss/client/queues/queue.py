@@ -359,7 +359,8 @@ class Queue:
     async def purge(self, *, key: str | None = None) -> int:
         """Delete all waiting messages, or those with `key`, and return their number.
 
-        Leased messages and dead letters remain.
+        Leased messages and the queue's own dead letters remain. Those that other queues have moved
+        here are deleted.
         """
         op = "purge" if key is None else "key.purge"
         return int((await self._requests.call(op, given(key=key)))["count"])

@@ -197,7 +197,7 @@ def test_delete__asks_only_on_a_terminal_and_if_messages_would_be_lost(
         for text, expected in (("", 1), ("n\n", 1), ("y\n", 0)):
             answer(text)
             code, _, err = await dss("delete", "asked")
-            assert (code, 'delete queue "asked" with its 2 messages?' in err) == (expected, True)
+            assert (code, "its settings and 2 messages." in err) == (expected, True)
         assert (await dss("delete", "empty"))[::2] == (0, "")
         assert (await dss("delete", "forced", "--yes"))[::2] == (0, "")
         answer("", is_terminal=False)

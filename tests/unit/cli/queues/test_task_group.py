@@ -324,7 +324,7 @@ def test_cancel_many__asks_first_and_reports_what_it_has_not_achieved(
     assert run_on(node, "task", "cancel", "jobs", "--name", "mail") == code
     err = capsys.readouterr().err
     assert 'of queue "jobs" that match --name mail? [y/N]' in err
-    assert len(requests_to(node)) == (answer == "y")
+    assert sum(line.startswith("POST") for line, _ in node.requests) == (answer == "y")
     for text in ("1 task did not stop", "2 tasks ended in another", "3 tasks are not notified: no"):
         assert (text in err) == (answer == "y")
 

@@ -100,6 +100,8 @@ class Route(Operation, frozen=True, kw_only=True):
     summary: str
     request: Any = None
     """The struct type of the JSON request body, `bytes` for a raw body, or None for no body."""
+    needs_body: bool = True
+    """False if `/openapi.json` marks the JSON body as optional."""
     query: dict[str, str] = {}
     """The query parameters, each with a one-line description."""
     query_types: type[msgspec.Struct] | dict[str, Any] = {}

@@ -7,6 +7,7 @@ request by the viewer's own token.
 """
 
 import re
+from functools import partial
 from typing import Any, Final
 
 import aiohttp
@@ -19,6 +20,7 @@ from dss.base.limits import KIB, SWEEP_WAIT_MS
 from dss.base.trust import describe_tls_error
 from dss.server.api.cluster.routes import ClusterLookup
 from dss.server.api.common.requests import read_body
+from dss.server.api.http_server.console_replays import KEY_HEADER, Replays, Reply, digest_of
 from dss.server.transport.tls import Tls
 
 CONSOLE_REQUESTS_MAX: Final = 100
@@ -49,6 +51,11 @@ _READ_TIMEOUT: Final = aiohttp.ClientTimeout(
 _WRITE_TIMEOUT: Final = aiohttp.ClientTimeout(connect=_CONNECT_S, sock_read=SWEEP_WAIT_MS / 1_000)
 """A purge or redrive of a large backlog takes minutes."""
 _CHUNK_BYTES: Final = 64 * KIB
+_REPLY_BYTES_MAX: Final = 256 * KIB
+"""The largest response to a write with an `Idempotency-Key`, which is read into memory."""
+_OUTCOME_UNKNOWN: Final = (
+    "so the request may or may not have taken effect. Check the result before you retry"
+)
 _REQUEST_HEADERS: Final = (hdrs.AUTHORIZATION, hdrs.CONTENT_TYPE, hdrs.IF_MATCH, hdrs.IF_NONE_MATCH)
 _RESPONSE_HEADERS: Final = (
     hdrs.CONTENT_TYPE,
@@ -82,6 +89,7 @@ class ConsoleProxy:
         self._cluster = cluster
         self._session: aiohttp.ClientSession | None = None
         self._in_flight = 0
+        self._replays = Replays()
 
     async def forward(self, request: web.Request) -> web.StreamResponse:
         if not _FORWARDED.fullmatch(request.match_info["rest"]):
@@ -97,10 +105,22 @@ class ConsoleProxy:
             )
         self._in_flight += 1
         try:
-            async with await self._send(request, members) as upstream:
+            body = await read_body(request)
+            if request.method != "GET" and KEY_HEADER in request.headers:
+                write = partial(self._write, request, body, members)
+                reply = await self._replays.once(digest_of(request, body), write)
+                return web.Response(status=reply.status, headers=reply.headers, body=reply.body)
+            async with await self._send(request, body, members) as upstream:
                 return await _relay(request, upstream)
         finally:
             self._in_flight -= 1
+
+    async def _write(self, request: web.Request, body: bytes, members: list[_Member]) -> Reply:
+        async with await self._send(request, body, members) as upstream:
+            try:
+                return Reply(upstream.status, _headers_of(upstream), await _whole_body(upstream))
+            except aiohttp.ClientError, TimeoutError:
+                raise Indeterminate(f"the response was cut off, {_OUTCOME_UNKNOWN}") from None
 
     async def close(self, app: web.Application) -> None:
         if self._session is not None:
@@ -117,7 +137,9 @@ class ConsoleProxy:
             raise NotFound(f"this cluster has no node with the {field} {target[:100]!r}")
         return sorted(members, key=lambda node: (node["id"] != view["node_id"], not node["up"]))
 
-    async def _send(self, request: web.Request, members: list[_Member]) -> aiohttp.ClientResponse:
+    async def _send(
+        self, request: web.Request, body: bytes, members: list[_Member]
+    ) -> aiohttp.ClientResponse:
         """Return the response of the first member that serves the request.
 
         A write goes to the next member only if the previous one cannot have received it.
@@ -125,7 +147,6 @@ class ConsoleProxy:
         is_read = request.method == "GET"
         path = "/" + request.raw_path.split("/", 5)[5]
         headers = {name: value for name in _REQUEST_HEADERS if (value := request.headers.get(name))}
-        body = await read_body(request)
         failures = []
         reasons: dict[str, str] = {}  # the first member that gave each reason for a 503
         for member in members:
@@ -147,10 +168,7 @@ class ConsoleProxy:
             except aiohttp.ClientError, TimeoutError:
                 failures.append(f"{member['id']} does not respond")
                 if not is_read:
-                    raise Indeterminate(
-                        f"{failures[-1]}, so the request may or may not have taken effect. Check "
-                        "the result before you retry"
-                    ) from None
+                    raise Indeterminate(f"{failures[-1]}, {_OUTCOME_UNKNOWN}") from None
             else:
                 if not is_read or response.status != Unavailable.status or member is members[-1]:
                     return response
@@ -189,13 +207,23 @@ async def _reason(response: aiohttp.ClientResponse) -> str:
     return problem.detail.rstrip(".")
 
 
+async def _whole_body(upstream: aiohttp.ClientResponse) -> bytes:
+    body = bytearray()
+    async for chunk in upstream.content.iter_chunked(_CHUNK_BYTES):
+        body += chunk
+        if len(body) > _REPLY_BYTES_MAX:
+            raise Indeterminate(f"the response is too large to forward, {_OUTCOME_UNKNOWN}")
+    return bytes(body)
+
+
+def _headers_of(upstream: aiohttp.ClientResponse) -> dict[str, str]:
+    own = {name: value for name in _RESPONSE_HEADERS if (value := upstream.headers.get(name))}
+    return _FIXED_HEADERS | own
+
+
 async def _relay(request: web.Request, upstream: aiohttp.ClientResponse) -> web.StreamResponse:
     """Copy a response in chunks, so that a large one needs little memory."""
-    headers = dict(_FIXED_HEADERS)
-    headers.update(
-        (name, value) for name in _RESPONSE_HEADERS if (value := upstream.headers.get(name))
-    )
-    response = web.StreamResponse(status=upstream.status, headers=headers)
+    response = web.StreamResponse(status=upstream.status, headers=_headers_of(upstream))
     try:
         await response.prepare(request)
         async for chunk in upstream.content.iter_chunked(_CHUNK_BYTES):

@@ -170,7 +170,7 @@ def _operation(
         operation["parameters"] = parameters
     if route.request is not None:
         operation["requestBody"] = {
-            "required": route.request is not bytes,
+            "required": route.needs_body and route.request is not bytes,
             "content": content(route.request, doc.request, ANY_MEDIA_TYPE),
         }
     if tokens and route.path.startswith(GUARDED_PREFIX):

@@ -9,6 +9,7 @@ The operations, each with its record and its handler:
 * settlements.py: ack, nack, reject, release and extend.
 * controls.py: timed pauses, and the keys of a queue.
 * browsing.py: peek, and dead letters. waiting.py explains why a peeked message is not running.
+* previews.py: what a bulk operation would change. cutoffs.py encodes the bounds of its selection.
 * task_life.py: a task's status, cancellation and rerun, and the history. task_status.py describes
   a task, and task_schemas.py has the other types.
 * task_results.py: a task's result, and who may read it.

@@ -16,6 +16,7 @@ from dss.base.limits import (
 )
 from dss.server.api.common.permissions import Permission, Requirement
 from dss.server.api.common.routes import Route
+from dss.server.api.queues.cutoffs import CutoffText, parse_cutoff
 from dss.server.api.queues.execution import (
     QUEUE_PATH,
     READ_ERRORS,
@@ -120,6 +121,8 @@ class DropDeadRequest(msgspec.Struct, forbid_unknown_fields=True):
     """If true, select all of the queue's dead letters."""
     match: DeadMatch | None = None
     """Selects all dead letters that match and were dead when the request began."""
+    cutoff: CutoffText | None = None
+    """The `cutoff` of a preview, to leave later messages alone. Null selects up to now."""
 
 
 class RedriveRequest(DropDeadRequest, forbid_unknown_fields=True):
@@ -346,7 +349,8 @@ async def _list_reasons(
 async def _redrive(
     service: QueueService, queue: str, args: RedriveRequest, _: BodyRenderer
 ) -> Result:
-    return 200, Count(await service.management.redrive(queue, _selection(args), args.to))
+    cutoff = parse_cutoff(args.cutoff, service.partitions.count)
+    return 200, Count(await service.management.redrive(queue, _selection(args), args.to, cutoff))
 
 
 def _redrive_requirements(args: dict[str, Any]) -> Iterator[Requirement]:
@@ -359,7 +363,8 @@ def _redrive_requirements(args: dict[str, Any]) -> Iterator[Requirement]:
 async def _drop_dead(
     service: QueueService, queue: str, args: DropDeadRequest, _: BodyRenderer
 ) -> Result:
-    return 200, Count(await service.management.drop_dead(queue, _selection(args)))
+    cutoff = parse_cutoff(args.cutoff, service.partitions.count)
+    return 200, Count(await service.management.drop_dead(queue, _selection(args), cutoff))
 
 
 def _selection(args: DropDeadRequest) -> Selection:
@@ -367,6 +372,8 @@ def _selection(args: DropDeadRequest) -> Selection:
         raise Invalid(
             "give either 'ids' (a list of dead letters), 'match' or 'all': true", field="ids"
         )
+    if args.ids is not None and args.cutoff is not None:
+        raise Invalid("field 'cutoff' does not apply to 'ids': leave it out", field="cutoff")
     if args.match is None:
         return args.ids
     if args.match.to_filter() == EVERYTHING:

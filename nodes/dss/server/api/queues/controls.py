@@ -8,6 +8,7 @@ from msgspec import UNSET, UnsetType
 from dss.server.api.common.audit import QUEUE_PAUSED
 from dss.server.api.common.routes import Route
 from dss.server.api.queues.browsing import Count
+from dss.server.api.queues.cutoffs import CutoffText, parse_cutoff
 from dss.server.api.queues.execution import (
     QUEUE_PATH,
     READ_ERRORS,
@@ -51,6 +52,13 @@ class KeyRequest(msgspec.Struct, forbid_unknown_fields=True):
 
     key: Key
     """The key with which the messages were sent."""
+
+
+class PurgeKeyRequest(KeyRequest, forbid_unknown_fields=True):
+    """Names the key whose messages are deleted."""
+
+    cutoff: CutoffText | None = None
+    """The `cutoff` of a preview, to leave later messages alone. Null selects up to now."""
 
 
 class ChangeKeyRequest(KeyRequest, forbid_unknown_fields=True):
@@ -103,9 +111,10 @@ async def _key_stats(
 
 
 async def _purge_key(
-    service: QueueService, queue: str, args: KeyRequest, _: BodyRenderer
+    service: QueueService, queue: str, args: PurgeKeyRequest, _: BodyRenderer
 ) -> Result:
-    return 200, Count(await service.management.purge(queue, args.key))
+    cutoff = parse_cutoff(args.cutoff, service.partitions.count)
+    return 200, Count(await service.management.purge(queue, args.key, cutoff))
 
 
 async def _overrides(service: QueueService, queue: str, args: object, _: BodyRenderer) -> Result:
@@ -150,7 +159,7 @@ ROUTES: Final = (
         name="key.purge", id="purge_key", method="POST", path=f"{QUEUE_PATH}/key/purge",
         handler=serve, execute=_purge_key, permission=on_queue(QUEUE_MANAGE),
         audit_event="key_purged",
-        request=KeyRequest, response=Count, errors=WRITE_ERRORS,
+        request=PurgeKeyRequest, response=Count, errors=WRITE_ERRORS,
         summary="Delete the messages of one key that no consumer has leased",
     ),
     Route(

@@ -68,7 +68,7 @@ def run(
     fields = {
         "id_kind" if name == "by" else name: value  # In an audit line, `by` names the token.
         for name, value in msgspec.to_builtins(args).items()
-        if value or name == "paused"
+        if (value and name != "cutoff") or name == "paused"
     }
     return caller.audit_outcome(operation.audit_event, work, queue=queue, **fields)
 

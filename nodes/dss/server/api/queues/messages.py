@@ -16,8 +16,9 @@ from dss.server.api.common.audit import MESSAGES_WITHDRAWN
 from dss.server.api.common.permissions import on_name
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import is_disconnected, path_name, read_json
-from dss.server.api.common.routes import NoArgs, Route
+from dss.server.api.common.routes import Route
 from dss.server.api.queues.browsing import PEEK, Count, Id, Ids
+from dss.server.api.queues.cutoffs import CutoffText, parse_cutoff
 from dss.server.api.queues.execution import (
     QUEUE_PATH,
     WRITE_ERRORS,
@@ -56,6 +57,13 @@ class WithdrawRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The id of one message. Null if `ids` is set."""
 
 
+class PurgeRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Limits a purge."""
+
+    cutoff: CutoffText | None = None
+    """The `cutoff` of a preview, to leave later messages alone. Null selects up to now."""
+
+
 async def _send(service: QueueService, route: Route, request: web.Request) -> web.Response:
     name = path_name(request)
     body = await read_json(request, SendRequest)
@@ -90,8 +98,9 @@ async def _withdraw(
     return render_settled(await service.management.withdraw(queue, ids), args.id is not None)
 
 
-async def _purge(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
-    return 200, Count(await service.management.purge(queue))
+async def _purge(service: QueueService, queue: str, args: PurgeRequest, _: BodyRenderer) -> Result:
+    cutoff = parse_cutoff(args.cutoff, service.partitions.count)
+    return 200, Count(await service.management.purge(queue, cutoff=cutoff))
 
 
 ROUTES: Final = (
@@ -114,7 +123,7 @@ ROUTES: Final = (
         name="purge", id="purge_queue", method="POST", path=f"{QUEUE_PATH}/purge",
         handler=serve, execute=_purge, permission=on_queue(QUEUE_MANAGE),
         audit_event="queue_purged",
-        response=Count, errors=WRITE_ERRORS,
+        request=PurgeRequest, needs_body=False, response=Count, errors=WRITE_ERRORS,
         summary="Delete all messages that no consumer has leased",
     ),
     Route(

@@ -138,11 +138,12 @@ async def _cancel_many(
     has_condition = bool(args.name or args.key is not None or args.state or search)
     if args.search is not None and not search:
         raise Invalid("field 'search' is empty: leave it out", field="search")
-    if has_condition == args.all:
+    if has_condition + args.all + (args.ids is not None) != 1:
         raise Invalid(
-            "give either conditions ('name', 'key', 'state', 'search') or 'all': true", field="all"
+            "give either conditions ('name', 'key', 'state', 'search'), 'ids' or 'all': true",
+            field="all",
         )
-    conditions = Conditions(args.name, args.key, args.state, search, not args.substring)
+    conditions = Conditions(args.name, args.key, args.state, search, not args.substring, args.ids)
     tally = await service.cancel_many(queue, conditions, args.wait_ms, _rights(caller))
     return 200, CancelledTasks(**msgspec.structs.asdict(tally))
 

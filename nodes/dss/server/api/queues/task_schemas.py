@@ -6,7 +6,7 @@ import msgspec
 
 from dss.base.limits import LIST_ITEMS_DEFAULT, WAIT_MS_MAX
 from dss.base.task_formats import TASK_TEXT_CHARS_MAX
-from dss.server.api.queues.browsing import PageSize, PositionsCursor, SearchText
+from dss.server.api.queues.browsing import Ids, PageSize, PositionsCursor, SearchText
 from dss.server.api.queues.task_status import Retry, TaskError, TaskStatus
 from dss.server.core.queues.commands import DedupId, Key
 from dss.server.services.queues.tasks.situations import IdKind
@@ -21,6 +21,7 @@ LOOKUP_QUERY: Final = {
 }
 
 TaskText = Annotated[str, msgspec.Meta(min_length=1, max_length=TASK_TEXT_CHARS_MAX)]
+CancelledState = Literal["waiting", "running", "ready", "delayed", "behind", "leased"]
 _UnixMs = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 _WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 
@@ -109,7 +110,7 @@ class CancelManyRequest(msgspec.Struct, forbid_unknown_fields=True):
     """Only the tasks with exactly this name. Null for any name."""
     key: Key | None = None
     """Only the messages with this key. Null for any key."""
-    state: Literal["waiting", "running", "ready", "delayed", "behind", "leased"] | None = None
+    state: CancelledState | None = None
     """Only the tasks or messages in this state. Null for any state."""
     search: SearchText | None = None
     """Only the messages that a peek with this `search` lists. Null for any text."""
@@ -119,6 +120,8 @@ class CancelManyRequest(msgspec.Struct, forbid_unknown_fields=True):
     """Must be true if there is no condition, so that a mistake cannot cancel every task."""
     wait_ms: _WaitMs = CANCEL_WAIT_MS_DEFAULT
     """How long to wait for the end of the tasks that workers have, in ms."""
+    ids: Ids | None = None
+    """The ids of messages whose tasks are cancelled, instead of any condition. Null for none."""
 
 
 class CancelledTasks(msgspec.Struct):

@@ -202,6 +202,10 @@ class DeadLetters(Partition):
             return None
         return queue if _ordered_incarnation(queue) in (0, incarnation) else None
 
+    def can_leave(self, queue: Queue, origin: Origin, target: Queue | None) -> bool:
+        """Return True if a redrive has another queue for the messages moved here from `origin`."""
+        return (target or self._original_queue(origin) or queue) is not queue
+
     def _redrivable_records(
         self, queue: Queue, command: Redrive, target: Queue | None
     ) -> Iterator[Record]:
@@ -213,7 +217,7 @@ class DeadLetters(Partition):
         named = _select(queue.messages, command.sequences)
         # Sort by name, because the dict's insertion order can differ between replicas.
         for origin in sorted(queue.messages.failures.origins):
-            if (target or self._original_queue(origin) or queue) is queue:
+            if not self.can_leave(queue, origin, target):
                 continue
             for record in named if command.sequences else _moved_from(queue.messages, origin):
                 if record.state != LEASED and _is_from(record.failure, origin):

@@ -19,6 +19,7 @@ from dss.server.engine.ports import Consensus, Seeds
 from dss.server.observe.resources import Resources, request_budget
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.admin import previews
 from dss.server.services.queues.admin.busiest_keys import BusiestKeys
 from dss.server.services.queues.admin.cancelled_tasks import CancelledTasks
 from dss.server.services.queues.admin.dead_letters import Group, Letters
@@ -119,6 +120,7 @@ class QueueService:
         self.polls = Polls(transport, lambda: view.queue_nodes)
         self._scheduler = Scheduler(partitions, self.polls)
         self._letters = Letters(transport, partitions)
+        self.previews = previews.Previews(transport, partitions)
         fences = SendFences()
         schedule_reader = ScheduleReader(transport, partitions)
         self._restructuring = Restructuring(
@@ -243,6 +245,7 @@ class QueueService:
         self.record_budget.start()
         self._upkeep.start()
         self._letters.start()
+        self.previews.start()
         self.busiest_keys.start()
         self.keys.start()
         self.placement.start()
@@ -502,11 +505,20 @@ class QueueService:
         self, queue: str, conditions: Conditions, wait_ms: int, rights: Rights
     ) -> Tally:
         """Cancel the tasks that meet `conditions`, and wait up to `wait_ms` for the leased ones."""
-        cancellation = BulkCancellation(
+        return await self._cancellation(await self.get(queue), conditions, rights).run(wait_ms)
+
+    async def count_cancelled(self, queue: str, conditions: Conditions) -> previews.Counts:
+        """Count the tasks that `cancel_many` would cancel."""
+        no_rights = Rights(lambda _: False, lambda _: False)
+        return await self._cancellation(await self.get(queue), conditions, no_rights).count()
+
+    def _cancellation(
+        self, entry: QueueEntry, conditions: Conditions, rights: Rights
+    ) -> BulkCancellation:
+        return BulkCancellation(
             self.partitions, self._peeker, self.situations, self.cancellations, self.notifier,
-            await self.get(queue), conditions, rights,
+            entry, conditions, rights,
         )  # fmt: skip
-        return await cancellation.run(wait_ms)
 
     def _tasks_ended(self, machine: QueueMachine) -> None:
         if machine.cancelled_later:

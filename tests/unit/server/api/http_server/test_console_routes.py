@@ -15,7 +15,7 @@ from yarl import URL
 
 from dss.base.task_states import TaskState
 from dss.server.api.common.auth import Guard
-from dss.server.api.http_server import console_proxy
+from dss.server.api.http_server import console_proxy, console_replays
 from dss.server.api.http_server.app import build_app, serve
 from dss.server.config.nodes import TokenSpec
 from dss.server.observe.metrics import Registry
@@ -180,3 +180,52 @@ def test_console__has_a_word_for_each_task_state():
     script = (files("dss.server") / "console/js/tasks/rows.js").read_text()
     table = script.partition("export const STATES = {")[2].partition("};")[0]
     assert re.findall(r"(\w+): \[", table) == list(TaskState)
+
+
+def test_write_with_a_key__is_forwarded_once_unless_it_differs_or_has_failed(monkeypatch):
+    statuses = [503]
+    seen = []
+
+    async def count(request):
+        seen.append(request)
+        return web.json_response(len(seen), status=statuses.pop() if statuses else 200)
+
+    async def scenario():
+        async with node(count) as http:
+
+            async def write(key="a", queue="jobs", data="1", token="t"):
+                headers = {"Idempotency-Key": key, "Authorization": f"Bearer {token}"}
+                path = f"/ui/api/roles/queue/v1/queues/{queue}/purge"
+                return await (await http.post(path, data=data, headers=headers)).json()
+
+            assert [await write() for _ in range(3)] == [1, 2, 2]
+            others = [await write(**{part: "b"}) for part in ("key", "queue", "data", "token")]
+            assert (others, await write()) == ([3, 4, 5, 6], 2)
+            monkeypatch.setattr(console_replays, "REPLAYS_BYTES_MAX", 1_500)
+            assert [await write(key) for key in "cca"] == [7, 7, 8]
+
+    run(scenario())
+
+
+def test_write_whose_client_has_disconnected__is_completed_for_its_retry():
+    path, headers = "/ui/api/roles/queue/v1/queues/jobs/purge", {"Idempotency-Key": "a"}
+
+    async def scenario():
+        arrived, finish, seen = asyncio.Event(), asyncio.Event(), []
+
+        async def slow(request):
+            seen.append(request)
+            arrived.set()
+            await finish.wait()
+            return web.json_response(len(seen))
+
+        async with node(slow) as http:
+            first = asyncio.ensure_future(http.post(path, headers=headers))
+            await arrived.wait()
+            first.cancel()
+            retry = asyncio.ensure_future(http.post(path, headers=headers))
+            await http.get("/ui/")  # The node has seen both by now.
+            finish.set()
+            assert await (await retry).json() == 1
+
+    run(scenario())

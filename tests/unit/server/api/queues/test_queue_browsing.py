@@ -11,7 +11,7 @@ from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import parse_id, receipt
 from dss.server.services.queues.admin import dead_letters as letters
-from dss.server.services.queues.admin import peek
+from dss.server.services.queues.admin import peek, selections
 from helpers.in_process.queue_servers import LONG_MS, run_with_queue_servers
 
 REASONS = ["order 1 not found", "timeout", "order 22 not found", "", "order 333 not found"] * 3
@@ -26,7 +26,7 @@ def short_steps(monkeypatch):
     monkeypatch.setattr(search, "STEP_EFFORT", 1)
     monkeypatch.setattr(peek, "STEPS_MAX", 1)
     monkeypatch.setattr(letters, "BATCH_ITEMS_MAX", 2)
-    monkeypatch.setattr(letters, "LEADER_RETRY_S", 0.001)
+    monkeypatch.setattr(selections, "LEADER_RETRY_S", 0.001)
 
 
 async def get(setting, path, **query):

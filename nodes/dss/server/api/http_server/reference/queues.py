@@ -222,8 +222,28 @@ OPERATIONS: Final = {
         },
     ),
     "POST /v1/queues/{name}/purge": OperationDoc(
-        "Leased messages, dead letters and the queue's settings remain.",
+        "Leased messages, the queue's own dead letters and its settings remain. In a dead-letter "
+        "queue, the dead letters of other queues are ordinary messages, and are deleted.",
         {200: Reply("The messages were deleted.", {"count": 12})},
+        request={},
+    ),
+    "GET /v1/queues/{name}/preview": OperationDoc(
+        "Nothing is changed. The conditions are those of the operation, and without any, all "
+        "messages or dead letters count. A count that needs a search stops after a second.",
+        {
+            200: Reply(
+                "What the operation would do now.",
+                {
+                    "changed": {"waiting": 12},
+                    "kept": {"dead": 1},
+                    "is_complete": True,
+                    "effect": "This deletes 12 waiting messages.",
+                    "exceptions": ["Left out: 1 dead letter."],
+                    "notes": ["This cannot be undone."],
+                    "cutoff": "7-1042-61000",
+                },
+            )
+        },
     ),
     "POST /v1/queues/{name}/receive": OperationDoc(
         "Delivery is at least once. Acknowledge each message after processing it. A "

@@ -45,12 +45,12 @@ function deleteKey(key) {
     title: `Delete ${key}?`,
     text: "The value is deleted from the backing store too.",
   };
-  const run = () => cache.delete("cache:value", { key }).then(() => `Deleted ${key}`);
+  const run = (_, { cache }) => cache.delete("cache:value", { key }).then(() => `Deleted ${key}`);
   return html`<${Action} label="Delete" scope=${["cache.write", key]} tone="danger"
     confirm=${confirm} run=${run} />`;
 }
 
-async function deletePrefix(prefix, showProgress) {
+async function deletePrefix(prefix, { cache, showProgress }) {
   let [count, kept, after] = [0, 0, ""];
   do {
     const request = { prefix, after, keep_control_state: true };
@@ -124,7 +124,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
   const actions = html`
     <${Search} label="Search by prefix" parameter="prefix" value=${prefix} />
     <${Action} label="Delete by prefix" tone="danger" disabled=${!prefix} confirm=${confirm}
-      scope=${["cache.write", prefix ?? ""]} run=${(_, showProgress) => deletePrefix(prefix, showProgress)} />`;
+      scope=${["cache.write", prefix ?? ""]} run=${(_, context) => deletePrefix(prefix, context)} />`;
   const empty = html`<${Empty} title=${prefix ? "No key matches" : "The cache is empty"}>
     Store a value with ${code("dss cache set KEY VALUE")}, or run ${code("dss demo")}.
   <//>`;

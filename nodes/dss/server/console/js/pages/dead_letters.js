@@ -5,6 +5,7 @@ import { path, queues, usePoll } from "../api.js";
 import { badge, Card, Empty, Loaded, muted, nameLink, Search, Table } from "../components.js";
 import { number, plural, shorten } from "../format.js";
 import { html } from "../preact.js";
+import { loadPreview } from "../preview.js";
 import { link } from "../router.js";
 import { BODY_BYTES_MAX, pageFooter, searchField, usePage } from "../tasks/paging.js";
 import { deadSource, searchFor, searchQuery } from "../tasks/scan.js";
@@ -19,6 +20,28 @@ const CAUSES = {
 const reasonOf = ({ reason }) => (reason ? shorten(reason, 160) : muted("No reason given"));
 const causeOf = (cause, exhausted) => badge(CAUSES[exhausted ? "nacked" : cause] ?? "Unknown");
 
+/** Redrives or drops the dead letters in the queue `holder` that meet `match`, or else all. */
+function BulkAction({ operation, label, what, holder, match }) {
+  const isDrop = operation === "drop";
+  async function run(_, { queues, data: { cutoff, exceptions = [] } }) {
+    const selection = match ? { match } : { all: true };
+    const { count } = await queues.post(path`queues/${holder}/dead/${operation}`, {
+      ...selection,
+      cutoff,
+    });
+    const title = `${isDrop ? "Deleted" : "Redrove"} ${plural(count, "dead letter")}`;
+    if (!exceptions.length) return title;
+    const details = exceptions.map((text) => html`<p class="notice info">${text}</p>`);
+    return { title, details, text: `${title}. ${exceptions.join(" ")}` };
+  }
+  const confirm = {
+    title: `${isDrop ? "Delete" : "Redrive"} ${what}?`,
+    load: () => loadPreview(holder, operation, match),
+  };
+  return html`<${Action} label=${label} scope=${["queue.manage", holder]} tone=${isDrop ? "danger" : ""}
+    confirm=${confirm} run=${run} />`;
+}
+
 export function DeadLetters({ queue, parameters }) {
   const { reason, cause, contains, group, source, search, cursor } = parameters;
   // With a dead-letter queue, the failed messages are stored there.
@@ -26,7 +49,6 @@ export function DeadLetters({ queue, parameters }) {
   const moved = target && !queue.stats.dead;
   const holder = moved ? target : queue.name;
   const route = path`queues/${holder}`;
-  const manage = ["queue.manage", holder];
   const scope = { source: moved ? queue.name : source };
   const match = { reason, cause, contains, group, ...scope };
   const isFiltered = [reason, cause, contains, group].some((value) => value != null);
@@ -37,24 +59,15 @@ export function DeadLetters({ queue, parameters }) {
     sources: [deadSource(holder, { ...query, ...searchFor(name, query), body_bytes_max: 0 })],
   });
 
-  const run = (operation, body) => async () => {
-    const { count } = await queues.post(`${route}/dead/${operation}`, body);
-    return `${operation === "drop" ? "Deleted" : "Redrove"} ${plural(count, "dead letter")}`;
-  };
-  const redrive = (label, what, body) => {
-    const text = "They return to their queue with a new set of delivery attempts.";
-    return html`<${Action} label=${label} scope=${manage} confirm=${{ title: `Redrive ${what}?`, text }}
-      run=${run("redrive", body)} />`;
-  };
-  const everything = isFiltered || match.source ? { match } : { all: true };
+  const bulk = (operation, label, what, wanted) =>
+    html`<${BulkAction} operation=${operation} label=${label} what=${what} holder=${holder} match=${wanted} />`;
+  const everything = isFiltered || match.source ? match : undefined;
   const [suffix, what] = isFiltered
-    ? ["matching", "all dead letters that match the filter"]
-    : ["all", `all dead letters of ${queue.name}`];
-  const deletion = { title: `Delete ${what}?`, text: "This cannot be undone." };
+    ? ["matching", "the dead letters that match the filter"]
+    : ["all", `the dead letters of ${match.source ?? queue.name}`];
   const tab = (more) => link("queues", queue.name, { tab: "dead", ...more });
-  const onEverything = html`${redrive(`Redrive ${suffix}`, what, everything)}
-    <${Action} label="Delete ${suffix}" scope=${manage} tone="danger" confirm=${deletion}
-      run=${run("drop", everything)} />`;
+  const onEverything = html`${bulk("redrive", `Redrive ${suffix}`, what, everything)}
+    ${bulk("drop", `Delete ${suffix}`, what, everything)}`;
   // The nodes cannot redrive or delete by a search, so its results must be selected.
   const actions = html`
     ${(isFiltered || search) && html`<a href=${tab()}>Clear filter</a>`}
@@ -66,11 +79,7 @@ export function DeadLetters({ queue, parameters }) {
     ["Reason", (one) => html`<a href=${tab(one.match)}>${reasonOf(one)}</a>`],
     ["Cause", ({ cause, exhausted }) => causeOf(cause, exhausted), "wide"],
     ["Count", ({ count }) => number(count), "number"],
-    [
-      "Action",
-      (one) => redrive("Redrive group", plural(one.count, "dead letter"), { match: one.match }),
-      "number",
-    ],
+    ["Action", (one) => bulk("redrive", "Redrive group", "this group", one.match), "number"],
   ];
   const letterColumns = [
     ["Cause", ({ message }) => causeOf(message.cause, message.report?.exhausted), "wide"],

@@ -1,11 +1,11 @@
 // A queue's history of ended tasks, and the settings that turn it on.
 
-import { Action, field } from "../actions.js";
-import { queues } from "../api.js";
+import { field } from "../actions.js";
 import { Card, code, Empty, Loaded, Search, Select } from "../components.js";
 import { bytes, duration, number } from "../format.js";
 import { html, useEffect, useRef, useState } from "../preact.js";
 import { link, setParameters } from "../router.js";
+import { ChangeSettings } from "../settings.js";
 import { pageFooter, searchField, usePage } from "../tasks/paging.js";
 import { ENDINGS, stateOptions } from "../tasks/rows.js";
 import { historySource, searchQuery } from "../tasks/scan.js";
@@ -28,25 +28,9 @@ export function historyText({ history_ms, history_max_bytes }) {
   return `${duration(history_ms)}, up to ${bytes(history_max_bytes ?? DEFAULT_BYTES)}`;
 }
 
-export function HistorySettings({ queue: { name, route, settings } }) {
-  const { history_ms: ms, history_max_bytes: maxBytes } = settings;
-  const shownMib = maxBytes ? maxBytes / MIB : "";
-  async function change({ hours, mib }) {
-    const wanted = {
-      history_ms: hours ? Math.round(hours * HOUR_MS) : null,
-      history_max_bytes: mib ? Math.round(mib * MIB) : null,
-    };
-    const changed = await queues.patch(route, wanted);
-    if (Object.entries(wanted).some(([setting, value]) => (changed[setting] ?? null) !== value)) {
-      throw new Error("This setting is managed elsewhere: change it there");
-    }
-    return hours
-      ? `${name} keeps a history of ${historyText(changed)}`
-      : `${name} has no history now`;
-  }
+function historyDialog({ history_ms: ms, history_max_bytes: maxBytes }, isOwned) {
   const input = (label, id, more) => field(label, id, { type: "number", step: "any", ...more });
-  const confirm = {
-    title: `History of ${name}`,
+  return {
     text: ms
       ? "Lower limits delete the oldest entries. Without a time, the whole history is deleted."
       : "From now on, the queue keeps each ended task on disk, with its arguments and outcome.",
@@ -55,16 +39,30 @@ export function HistorySettings({ queue: { name, route, settings } }) {
         min: 0.0003,
         required: !ms,
         defaultValue: ms ? ms / HOUR_MS : DEFAULT_HOURS,
+        disabled: isOwned("history_ms"),
       }),
       input("Maximum size, in MiB", "mib", {
         min: 1 / MIB,
         placeholder: DEFAULT_BYTES / MIB,
-        defaultValue: shownMib,
+        defaultValue: maxBytes ? maxBytes / MIB : "",
+        disabled: isOwned("history_max_bytes"),
       }),
     ],
   };
-  return html`<${Action} label=${ms ? "Change history" : "Turn on history"}
-    scope=${["queue.manage", name]} confirm=${confirm} run=${change} />`;
+}
+
+export function HistorySettings({ queue: { name, settings } }) {
+  const changes = ({ hours, mib }) => ({
+    history_ms: hours ? Math.round(hours * HOUR_MS) : null,
+    history_max_bytes: mib ? Math.round(mib * MIB) : null,
+  });
+  const done = (changed) =>
+    changed.history_ms
+      ? `${name} keeps a history of ${historyText(changed)}`
+      : `${name} has no history now`;
+  return html`<${ChangeSettings} queue=${name} label=${settings.history_ms ? "Change history" : "Turn on history"}
+    title="History of ${name}" names=${() => ["history_ms", "history_max_bytes"]}
+    dialog=${historyDialog} changes=${changes} done=${done} />`;
 }
 
 /** A field that sets the route parameter `parameter` to a Unix time in ms. */

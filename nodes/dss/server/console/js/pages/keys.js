@@ -1,12 +1,13 @@
 // The keys of a queue: the busiest ones, those with their own settings, and the controls for one.
 
-import { Action, field } from "../actions.js";
-import { queues, usePoll } from "../api.js";
+import { Action } from "../actions.js";
+import { path, queues, usePoll } from "../api.js";
 import { Card, Empty, Facts, Loaded, muted, Table } from "../components.js";
 import { duration, number, plural, shorten, withoutOverrides } from "../format.js";
 import { html } from "../preact.js";
+import { loadPreview } from "../preview.js";
 import { link } from "../router.js";
-import { causeOf, limitText } from "./limits.js";
+import { causeOf, limitFields, limitsFrom, limitText } from "./limits.js";
 import { waitingCount } from "./queues.js";
 
 /** Counting a key's messages can scan the whole queue. */
@@ -40,48 +41,49 @@ export function Keys({ name, route }) {
     ${overrides.length > 0 && own}`;
 }
 
-function KeyActions({ queue: { name, route, settings }, stats }) {
-  const { key, max_in_flight, rate } = stats;
-  const [what, scope] = [`key ${shorten(key, 60)}`, ["queue.manage", name]];
-  const isPaused = stats.paused || stats.pause_left_ms > 0;
-  async function change(fields, done) {
-    await queues.patch(`${route}/key`, { key, ...fields });
-    return `${done} ${what}`;
+const keyRoute = (queue) => path`queues/${queue}/key`;
+const keyText = (key) => `key ${shorten(key, 60)}`;
+
+export function PauseKey({ queue, name: key, isPaused }) {
+  async function run(_, { queues }) {
+    await queues.patch(keyRoute(queue), { key, paused: !isPaused });
+    return `${isPaused ? "Resumed" : "Paused"} ${keyText(key)}`;
   }
-  const toggle = () => change({ paused: !isPaused }, isPaused ? "Resumed" : "Paused");
-  function limit({ concurrency, count, seconds, burst }) {
-    const per = { per_ms: Math.round(1000 * seconds), ...(burst && { burst: Number(burst) }) };
-    const own = count ? { count: Number(count), ...per } : null;
-    return change({ max_in_flight: Number(concurrency) || null, rate: own }, "Set the limits of");
+  return html`<${Action} label=${isPaused ? "Resume key" : "Pause key"} scope=${["queue.manage", queue]} run=${run} />`;
+}
+
+export function LimitKey({ queue, name: key }) {
+  async function load() {
+    const { items } = await queues.get(path`queues/${queue}/overrides`);
+    return { fields: limitFields(items.find((one) => one.key === key) ?? {}) };
   }
-  const purge = async () =>
-    `Deleted ${plural((await queues.post(`${route}/key/purge`, { key })).count, "message")}`;
-  const input = (label, id, value, more) =>
-    field(label, id, { type: "number", min: 1, defaultValue: value ?? "", ...more });
-  const limitDialog = {
-    title: `Limit ${what}`,
+  async function run(values, { queues }) {
+    await queues.patch(keyRoute(queue), { key, ...limitsFrom(values) });
+    return `Set the limits of ${keyText(key)}`;
+  }
+  const confirm = {
+    title: `Limit ${keyText(key)}`,
     text: "With an empty field, the queue's limit per key applies.",
-    fields: [
-      input("Messages in flight", "concurrency", max_in_flight),
-      input("Messages per period", "count", rate?.count),
-      input("Period in seconds", "seconds", (rate?.per_ms ?? 1000) / 1000, {
-        min: 0.001,
-        step: "any",
-        required: true,
-      }),
-      input("Burst", "burst", rate?.burst),
-    ],
+    load,
   };
-  const waiting = plural(waitingCount(stats), "message");
-  const purgeDialog = {
-    title: `Purge ${what}?`,
-    text: `This permanently deletes its waiting messages (now ${waiting}), without notifying callers.`,
+  return html`<${Action} label="Limit key" scope=${["queue.manage", queue]} confirm=${confirm} run=${run} />`;
+}
+
+function KeyActions({ queue: { name, settings }, stats }) {
+  const { key } = stats;
+  async function purge(_, { queues, data: { cutoff } }) {
+    const { count } = await queues.post(`${keyRoute(name)}/purge`, { key, cutoff });
+    return `Deleted ${plural(count, "message")}`;
+  }
+  const confirm = {
+    title: `Purge ${keyText(key)}?`,
+    load: () => loadPreview(name, "purge", { key }),
   };
   const controls = html`
-    <${Action} label=${isPaused ? "Resume key" : "Pause key"} scope=${scope} run=${toggle} />
-    <${Action} label="Limit key" scope=${scope} confirm=${limitDialog} run=${limit} />`;
+    <${PauseKey} queue=${name} name=${key} isPaused=${stats.paused || stats.pause_left_ms > 0} />
+    <${LimitKey} queue=${name} name=${key} />`;
   return html`${settings.fair && controls}
-    <${Action} label="Purge key" scope=${scope} tone="danger" confirm=${purgeDialog} run=${purge} />`;
+    <${Action} label="Purge key" scope=${["queue.manage", name]} tone="danger" confirm=${confirm} run=${purge} />`;
 }
 
 /** The counts, settings and controls of one key. */

@@ -57,7 +57,7 @@ function ForceRelease({ name, holders, label = "Force-release" }) {
       "it from writing.",
     fields: field("Reason, for the lock's history", "reason", { required: true, maxlength: 128 }),
   };
-  async function release({ reason }) {
+  async function release({ reason }, { locks }) {
     const body = { tokens: holders.map(({ token }) => token), reason };
     const { broken } = await locks.post(path`locks/${name}/break`, body);
     return `Released ${name} from ${list(broken.map(({ holder }) => holder))}`;

@@ -21,11 +21,13 @@ import {
 } from "../components.js";
 import { ago, bytes, compact, duration, list, number, plural, rate, sum } from "../format.js";
 import { html } from "../preact.js";
+import { loadPreview } from "../preview.js";
 import { link } from "../router.js";
+import { ChangeSettings, PauseQueue, ResumeQueue } from "../settings.js";
 import { DeadLetters } from "./dead_letters.js";
 import { History, HistorySettings, historyText } from "./history.js";
 import { Keys } from "./keys.js";
-import { Limits, limitBadges } from "./limits.js";
+import { ChangeLimits, isLimited, Limits, limitBadges } from "./limits.js";
 import { Messages } from "./messages.js";
 import { waitingCount, withRates } from "./queues.js";
 import { Workers } from "./workers.js";
@@ -148,17 +150,17 @@ function figures({ stats, consumers, settings: { dead_letter_queue: target }, de
 
 function Actions({ name, route, settings, stats }) {
   const paused = settings.paused || stats.pause_left_ms > 0;
-  async function send({ body }) {
+  async function send({ body }, { id, queues }) {
     JSON.parse(body); // The text itself is sent, so that large numbers keep their digits.
-    return `Sent message ${(await queues.post(`${route}/messages`, `{"body":${body}}`)).id}`;
+    const sent = await queues.post(`${route}/messages`, `{"body":${body},"dedup_id":"${id}"}`);
+    return sent.duplicate
+      ? `Sent nothing new, because your first attempt was stored as message ${sent.id}`
+      : `Sent message ${sent.id}`;
   }
-  async function toggle() {
-    if (stats.pause_left_ms > 0) await queues.post(`${route}/resume`);
-    if (settings.paused === paused) await queues.patch(route, { paused: !paused });
-    return `${paused ? "Resumed" : "Paused"} ${name}`;
+  async function purge(_, { queues, data: { cutoff } }) {
+    const { count } = await queues.post(`${route}/purge`, { cutoff });
+    return `Deleted ${plural(count, "message")}`;
   }
-  const purge = async () =>
-    `Deleted ${plural((await queues.post(`${route}/purge`)).count, "message")}`;
   const sendDialog = {
     title: `Send a message to ${name}`,
     fields: field("Body, as JSON", "body", {
@@ -167,21 +169,9 @@ function Actions({ name, route, settings, stats }) {
       placeholder: '{"order": 17}',
     }),
   };
-  const pauseDialog = {
-    title: `Pause ${name}?`,
-    text: "Consumers get no messages until you resume the queue. Producers can still send.",
-  };
-  const waiting = plural(waitingCount(stats), "message");
-  const purgeDialog = {
-    title: `Purge ${name}?`,
-    text: `This permanently deletes all waiting messages (now ${waiting}). Running or prefetched ones and dead letters stay.`,
-  };
-  const stored = waitingCount(stats) + stats.leased;
-  const deleteDialog = {
-    title: `Delete ${name}?`,
-    text: `This permanently deletes the queue, its settings, ${stats.history ? "its history, " : ""}${plural(stored, "message")} and ${plural(stats.dead, "dead letter")}.`,
-  };
-  async function remove() {
+  const purgeDialog = { title: `Purge ${name}?`, load: () => loadPreview(name, "purge") };
+  const deleteDialog = { title: `Delete ${name}?`, load: () => loadPreview(name, "delete") };
+  async function remove(_, { queues }) {
     await queues.delete(route);
     window.location.hash = link("queues");
     return `Deleted ${name}`;
@@ -189,8 +179,7 @@ function Actions({ name, route, settings, stats }) {
   const manage = ["queue.manage", name];
   return html`
     <${Action} label="Send" scope=${["queue.send", name]} confirm=${sendDialog} run=${send} />
-    <${Action} label=${paused ? "Resume" : "Pause"} scope=${manage}
-      confirm=${!paused && pauseDialog} run=${toggle} />
+    <${paused ? ResumeQueue : PauseQueue} queue=${name} />
     <${Action} label="Purge" scope=${manage} tone="danger" confirm=${purgeDialog} run=${purge} />
     <${Action} label="Delete queue" scope=${manage} tone="danger" confirm=${deleteDialog} run=${remove} />`;
 }
@@ -225,16 +214,17 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
     ["History", historyText(settings)],
     ["Expires when unused for", settings.expires_ms && duration(settings.expires_ms)],
   ];
-  async function makeFair() {
-    const changed = await queues.patch(route, { fair: true });
-    if (!changed.fair) throw new Error("This setting is managed elsewhere: change it there");
-    return `${name} is fair now`;
-  }
-  const fairDialog = {
-    title: `Make ${name} fair?`,
-    text: "Its keys then share the workers equally, also for the waiting messages, and each key can be paused or limited.",
-  };
-  const fair = html`<${Action} label="Make fair" scope=${["queue.manage", name]} confirm=${fairDialog} run=${makeFair} />`;
+  const fairText =
+    "Its keys then share the workers equally, also for the waiting messages, and each key can be paused or limited.";
+  const settingsActions = html`
+    <${HistorySettings} queue=${{ name, settings }} />
+    ${!isLimited(settings) && html`<${ChangeLimits} queue=${name} label="Set limits" />`}
+    ${
+      !settings.fair &&
+      html`<${ChangeSettings} queue=${name} label="Make fair" title="Make ${name} fair?"
+        names=${() => ["fair"]} dialog=${() => ({ text: fairText })} changes=${() => ({ fair: true })}
+        done=${() => `${name} is fair now`} />`
+    }`;
   return html`
     <div class="columns">
       ${chart("Depth", compact, { ready: "ready", delayed: "delayed", running: "leased", dead: "dead" })}
@@ -245,5 +235,5 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
     <${Card} title="Consumers" note=${missing.length > 0 && `Without those of ${list(missing)}`}>
       <${Table} columns=${CONSUMERS} rows=${rows} empty=${noConsumer} />
     <//>
-    <${Card} title="Settings" actions=${[html`<${HistorySettings} queue=${{ name, route, settings }} />`, !settings.fair && fair]}><${Facts} items=${facts} /><//>`;
+    <${Card} title="Settings" actions=${settingsActions}><${Facts} items=${facts} /><//>`;
 }

@@ -81,14 +81,17 @@ function CreateQueue() {
       field("Delivery attempts", "deliveries", { ...whole, defaultValue: 20 }),
     ],
   };
-  async function create({ name, visibility, deliveries }) {
+  let attempted;
+  async function create({ name, visibility, deliveries }, { id, queues: writes }) {
     // The request below would change the settings of an existing queue.
     const found = await queues.get(path`queues/${name}`).catch((error) => {
       if (error.code !== "unknown_queue") throw error;
     });
-    if (found) throw new Error(`The queue ${name} exists already. Choose another name`);
+    const isOwn = attempted === `${id} ${name}`; // This dialog has created it, and lost the response.
+    if (found && !isOwn) throw new Error(`The queue ${name} exists already. Choose another name`);
+    attempted = `${id} ${name}`;
     const settings = { visibility_ms: visibility * 1000, max_deliveries: Number(deliveries) };
-    await queues.patch(path`queues/${name}`, settings);
+    await writes.patch(path`queues/${name}`, settings);
     window.location.hash = link("queues", name);
     return `Created ${name}`;
   }

@@ -1,8 +1,7 @@
 // The stored schedules, and those of workers, from the markers of client/worker/schedules.py.
 
 import { Action } from "../actions.js";
-import { cache, forEachLimited, path, queues, usePoll } from "../api.js";
-import { useScope } from "../cluster.js";
+import { cache, path, queues, usePoll } from "../api.js";
 import {
   badge,
   Card,
@@ -17,16 +16,14 @@ import {
   Table,
 } from "../components.js";
 import { ago, dateTime, duration, shorten, withoutOverrides } from "../format.js";
-import { html, useState } from "../preact.js";
+import { html } from "../preact.js";
 import { link } from "../router.js";
-import { statusOf } from "../tasks/operations.js";
-import { errorText, isUnfinished, stateBadge } from "../tasks/rows.js";
+import { errorText, stateBadge } from "../tasks/rows.js";
+import { useStatuses } from "../tasks/statuses.js";
+import { useExtraRuns } from "./extra_runs.js";
 
 const PREFIX = "dss/schedules/";
 const POLL_MS = 15000;
-const STATUS_POLL_MS = 5000;
-/** A final state changes only by a redrive. */
-const SETTLED_POLL_MS = 60000;
 const OVERDUE_MS = 60000;
 const SCHEDULES_MAX = 200;
 /** Redis scans all of its keys for the prefix, so a large cache takes several polls. */
@@ -105,47 +102,44 @@ function forget(schedule) {
     title: `Forget the schedule ${name}?`,
     text: "Do this if you have removed it from your code. Otherwise a worker lists it again when it starts, but does not send the missed run.",
   };
-  const run = () => cache.delete("cache:value", { key }).then(() => `Forgot ${name}`);
+  const run = (_, { cache }) => cache.delete("cache:value", { key }).then(() => `Forgot ${name}`);
   return (
     isOverdue(schedule) &&
     html`<${Action} label="Forget" scope=${["cache.write", key]} tone="danger" confirm=${confirm} run=${run} />`
   );
 }
 
-/** Returns an id like `new_task_id` of base/task_ids.py. */
-function newTaskId() {
-  const random = [...crypto.getRandomValues(new Uint8Array(19))].map((n) => (n % 16).toString(16));
-  return `${Date.now().toString(16).padStart(12, "0")}0${random.join("")}`;
-}
-
-/** Gives the task in a send request its own id, unless its worker is of 0.4.0. */
-function withTaskId(request) {
+/** Adds a `dedup_id` to a send request, which is also the task's id unless its worker is of 0.4.0. */
+function withId(request, id) {
   const { headers } = JSON.parse(request);
-  if (!headers?.["dss-task"]) return {};
-  const taskId = newTaskId();
+  const taskId = headers?.["dss-task"] ? id : undefined;
+  const fields = { dedup_id: id, headers: taskId && { ...headers, "dss-task-id": taskId } };
   // The later of two fields counts. Encoding the whole request again would turn 1.0 into 1.
-  const field = `,"headers":${JSON.stringify({ ...headers, "dss-task-id": taskId })}}`;
-  return { taskId, body: request.trimEnd().slice(0, -1) + field };
+  return { taskId, body: `${request.trimEnd().slice(0, -1)},${JSON.stringify(fields).slice(1)}` };
 }
 
-function runNow({ key, queue, name, request }, onSent) {
+function runNow(schedule, extraRuns) {
+  const { queue, request } = schedule;
   if (!request) {
     const why = "Its arguments are too large, or its worker has not stored them yet";
     return html`<button type="button" disabled title=${why}>Run now</button>`;
   }
-  async function run() {
-    const { taskId, body = request } = withTaskId(request);
-    const { id, duplicate } = await queues.post(path`queues/${queue}/messages`, body);
-    onSent(key, id);
-    return duplicate
-      ? `Sent nothing, because message ${id} with the same unique_id is waiting`
-      : `Sent ${name} as task ${taskId ?? id}`;
+  async function send(queues, requestId) {
+    const { taskId, body } = withId(request, requestId);
+    return { ...(await queues.post(path`queues/${queue}/messages`, body)), taskId };
   }
-  return runAction({ queue, name }, request, run);
+  return runAction(schedule, request, extraRuns, send);
 }
 
 /** `message` is missing if the token may not read it. */
-function runAction({ queue, name }, message, run) {
+function runAction({ key, queue, name }, message, extraRuns, send) {
+  async function run(_, context) {
+    const request = (requestId) => send(context.queues, requestId);
+    const { id, taskId = id, duplicate } = await extraRuns.send(key, context.id, request);
+    return duplicate
+      ? `Sent nothing new, because ${name} was already sent as ${id}`
+      : `Sent ${name} as task ${taskId}`;
+  }
   const confirm = {
     title: `Run ${shorten(name, 80)} now?`,
     text: `This sends ${message ? "the following" : "its message"} to ${queue}. The schedule's own runs stay as they are.`,
@@ -155,49 +149,20 @@ function runAction({ queue, name }, message, run) {
   return html`<${Action} label="Run now" scope=${["queue.send", queue]} confirm=${confirm} run=${run} />`;
 }
 
-const workerActions = (schedule, onSent) => html`${runNow(schedule, onSent)}${forget(schedule)}`;
+const workerActions = (schedule, extraRuns) =>
+  html`${runNow(schedule, extraRuns)}${forget(schedule)}`;
 
-function storedActions(schedule, onSent) {
-  const { key, queue, name, paused } = schedule;
-  const post = (action) => queues.post(path`queues/${queue}/schedule/${action}`, { name });
-  async function run() {
-    const { id, duplicate } = await post("run");
-    onSent(key, id);
-    return duplicate
-      ? "Sent nothing, because a message with the same unique_id is waiting"
-      : `Sent ${name} as task ${id}`;
-  }
+function storedActions(schedule, extraRuns) {
+  const { queue, name, paused } = schedule;
+  const route = path`queues/${queue}/schedule`;
+  const send = (queues, requestId) => queues.post(`${route}/run`, { name, request_id: requestId });
   const [label, action, done] = paused
     ? ["Resume", "resume", "Resumed"]
     : ["Pause", "pause", "Paused"];
-  const toggle = () => post(action).then(() => `${done} ${name}`);
-  return html`${runAction(schedule, schedule.body_text, run)}
+  const toggle = (_, { queues }) =>
+    queues.post(`${route}/${action}`, { name }).then(() => `${done} ${name}`);
+  return html`${runAction(schedule, schedule.body_text, extraRuns, send)}
     <${Action} label=${label} scope=${["queue.send", queue]} run=${toggle} />`;
-}
-
-/** Polls the statuses of messages, each given as `{queue, id}`. Returns the lookup of one. */
-function useStatuses(messages) {
-  const allows = useScope();
-  const keyOf = ({ queue, id }) => `${id} ${queue}`;
-  // The statuses outlast a change of `messages`, after which `usePoll` discards its data.
-  const [known] = useState(() => new Map());
-  async function load() {
-    const wanted = new Set(messages.map(keyOf));
-    for (const key of known.keys()) if (!wanted.has(key)) known.delete(key);
-    await forEachLimited(messages, CONCURRENT_READS, async (message) => {
-      const { status, at } = known.get(keyOf(message)) ?? {};
-      const isSettled = status && !isUnfinished(status) && at > Date.now() - SETTLED_POLL_MS;
-      if (isSettled || !allows("queue.describe", message.queue)) return;
-      const found = await statusOf(message).catch((error) => ({
-        state: "unknown",
-        problem: error.message,
-      }));
-      known.set(keyOf(message), { status: found, at: Date.now() });
-    });
-    return true;
-  }
-  usePoll(load, [messages], STATUS_POLL_MS);
-  return (message) => known.get(keyOf(message))?.status;
 }
 
 function outcome(queue, status, label) {
@@ -216,16 +181,18 @@ const nameOf = ({ name, task }) =>
   html`<div class="lines"><strong>${name}</strong>${task && task !== name && html`<small>${task}</small>`}</div>`;
 
 function ScheduleTable({ rows, empty, actions }) {
-  const [extraRuns, setExtraRuns] = useState({});
-  const onSent = (key, id) => setExtraRuns((runs) => ({ ...runs, [key]: id }));
+  const extraRuns = useExtraRuns();
   const messagesOf = ({ key, queue, messageId }) =>
-    [messageId, extraRuns[key]].map((id) => ({ queue, id }));
+    [messageId, extraRuns.get(key)?.id].map((id) => ({ queue, id }));
   const statusFor = useStatuses(rows.flatMap(messagesOf).filter(({ id }) => id));
   function outcomes(schedule) {
     const [regular, extra] = messagesOf(schedule).map(statusFor);
-    if (!regular && !extra) return muted("–");
+    const own = extraRuns.get(schedule.key);
+    const isUnconfirmed = own && !own.id;
+    if (!regular && !extra && !isUnconfirmed) return muted("–");
     return html`<div class="lines">
       ${outcome(schedule.queue, regular)}${outcome(schedule.queue, extra, "your run")}
+      ${isUnconfirmed && html`<span>${badge("Unconfirmed", "warn")} <small>your run</small></span>`}
     </div>`;
   }
   const columns = [
@@ -239,7 +206,7 @@ function ScheduleTable({ rows, empty, actions }) {
     ],
     ["Outcome", outcomes],
     ["Next run", nextRun, "next"],
-    ["Action", (one) => html`<div class="row-actions">${actions(one, onSent)}</div>`, "number"],
+    ["Action", (one) => html`<div class="row-actions">${actions(one, extraRuns)}</div>`, "number"],
   ];
   return html`<div class="schedule-table">
     <${Table} columns=${columns} rows=${rows} rowKey=${({ key }) => key} empty=${empty} />

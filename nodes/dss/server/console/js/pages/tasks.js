@@ -7,8 +7,17 @@ import { list, number, plural, sentence, shorten } from "../format.js";
 import { html, useEffect, useRef, useState } from "../preact.js";
 import { statusOf } from "../tasks/operations.js";
 import { BODY_BYTES_MAX, searchField } from "../tasks/paging.js";
-import { ENDINGS, fromDeadLetter, fromMessage, isUnfinished, stateOptions } from "../tasks/rows.js";
+import {
+  ENDINGS,
+  fromDeadLetter,
+  fromMessage,
+  isDeadLetter,
+  isUnfinished,
+  messageKey,
+  stateOptions,
+} from "../tasks/rows.js";
 import { historySource, messageSource, Scan, searchFor, searchQuery } from "../tasks/scan.js";
+import { useStatuses } from "../tasks/statuses.js";
 import { TaskTable } from "../tasks/table.js";
 
 /** The limits of a search, and of each continuation. */
@@ -16,6 +25,7 @@ const ROUND = { rowsMax: 100, requestsMax: 200, pageSize: 25 };
 const ROWS_MAX = 1000;
 const QUEUES_PER_REQUEST = 1000;
 const NAMED_MAX = 3;
+const DEPARTED_MAX = 100;
 /** The form of a message's id, and of the task ids that DSS, Celery and Dramatiq generate. */
 const ID_FORM = /^(\d+-\d+|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12})$/;
 const STATE_OPTIONS = [["", "All states"], ...stateOptions(["waiting", "running", ...ENDINGS])];
@@ -145,9 +155,37 @@ function Coverage({ isRunning, error, scan, names, denied, rows = [], stop, exte
   );
 }
 
+/**
+ * Returns the rows of a search with their current states. A search is not polled, so its unfinished
+ * tasks are. After an action, a row that the search no longer finds stays, and shows how it ends.
+ */
+function useCurrentRows(found) {
+  const shown = useRef({ found, departed: [], generation: 0 });
+  if (found !== shown.current.found) {
+    const { found: earlier = [], departed, generation } = shown.current;
+    const keys = new Set(found?.map(messageKey));
+    const live = earlier.filter((row) => isUnfinished(row) || isDeadLetter(row));
+    const left = [...live, ...departed].filter((row) => !keys.has(messageKey(row)));
+    shown.current = { found, departed: left.slice(0, DEPARTED_MAX), generation: generation + 1 };
+  }
+  const { departed, generation } = shown.current;
+  const followed = [...departed, ...(found ?? []).filter(isUnfinished)];
+  const statusFor = useStatuses(followed, generation);
+  function current(row, fallback) {
+    const { queue, id, task, key, message } = row;
+    const status = statusFor(row) ?? fallback;
+    return status ? { queue, id, task, key, message, ...status } : row;
+  }
+  return [
+    ...departed.map((row) => current(row, { state: "unknown" })),
+    ...(found ?? []).map((row) => current(row)),
+  ];
+}
+
 function Results({ openId, ...parameters }) {
   const search = useSearch(parameters);
-  const { rows = [], isRunning, scan, sourcesFor } = search;
+  const { isRunning, scan, sourcesFor } = search;
+  const rows = useCurrentRows(search.rows);
   const empty =
     !isRunning &&
     scan?.isComplete &&

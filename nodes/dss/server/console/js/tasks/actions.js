@@ -15,17 +15,28 @@ const FAILURES_MAX = 5;
 const countText = (rows, count = rows.length) =>
   plural(count, rows.every(({ task }) => task) ? "task" : "message");
 
-function batchesOf(rows, size) {
-  const groups = Map.groupBy(rows, (row) => (size > 1 ? `${row.queue}\n${holderOf(row)}` : ""));
-  return [...groups.values()].flatMap((group) =>
-    Array.from({ length: Math.ceil(group.length / size) }, (_, at) =>
+function batchesOf(rows, sizeOf = () => 1) {
+  // One batch cannot mix a queue's own dead letters with those that were moved to it.
+  const groupOf = (row) => (sizeOf(row) > 1 ? `${row.queue}\n${holderOf(row)}` : "");
+  return [...Map.groupBy(rows, groupOf).values()].flatMap((group) => {
+    const size = sizeOf(group[0]);
+    return Array.from({ length: Math.ceil(group.length / size) }, (_, at) =>
       group.slice(at * size, (at + 1) * size),
-    ),
-  );
+    );
+  });
+}
+
+/** Returns the latest row of each task. Celery and Dramatiq have a row for each attempt. */
+function latestOfEachTask(rows) {
+  const tasks = Map.groupBy(rows, (row) => `${row.queue}\n${taskIdOf(row)}`);
+  const later = (a, b) => (b.sent_at_ms > a.sent_at_ms ? b : a);
+  return [...tasks.values()].map((attempts) => attempts.reduce(later));
 }
 
 /** Runs an operation on all rows. Returns how many have succeeded, and the problems by their text. */
-async function apply(operation, rows, showProgress, signal) {
+async function apply(operation, rows, context) {
+  const { showProgress, signal } = context;
+  let title;
   const problems = new Map();
   let [succeeded, handled, failures] = [0, 0, 0];
   function record(text, count, examples) {
@@ -39,12 +50,14 @@ async function apply(operation, rows, showProgress, signal) {
     if (failures >= FAILURES_MAX)
       return record("Skipped after repeated errors", batch.length, batch);
     try {
-      const { count, problem } = await operation.run(batch);
-      succeeded += count;
+      const result = await operation.run(batch, context);
+      succeeded += result.count;
+      title = result.title;
       failures = 0;
-      // A count does not say which rows of a batch it includes.
-      const isExact = batch.length === 1 || !count;
-      if (problem) record(problem, batch.length - count || count, isExact ? batch : []);
+      for (const { text, count } of result.problems ?? []) {
+        // A count does not say which rows of a batch it includes.
+        if (count) record(text, count, count === batch.length ? batch : []);
+      }
     } catch (error) {
       if (error.status !== 409) failures++; // A conflict concerns only its own task.
       record(error.message, batch.length, batch);
@@ -53,15 +66,11 @@ async function apply(operation, rows, showProgress, signal) {
     if (rows.length > 1) showProgress?.(`${number(handled)} of ${number(rows.length)}…`);
   }
   const sorted = operation.order ? rows.toSorted(operation.order) : rows;
-  await forEachLimited(
-    batchesOf(sorted, operation.batch ?? 1),
-    operation.concurrency ?? 1,
-    runBatch,
-  );
-  return { succeeded, problems: [...problems.values()] };
+  await forEachLimited(batchesOf(sorted, operation.batch), operation.concurrency ?? 1, runBatch);
+  return { succeeded, title, problems: [...problems.values()] };
 }
 
-function report({ done, phrase }, rows, { succeeded, problems }) {
+function report({ done, phrase }, rows, { succeeded, title, problems }) {
   const isOne = rows.length === 1;
   if (!problems.length) return `${done} ${isOne ? rowText(rows[0]) : countText(rows)}`;
   const summary = isOne ? null : `${done} ${number(succeeded)} of ${countText(rows)}`;
@@ -71,6 +80,7 @@ function report({ done, phrase }, rows, { succeeded, problems }) {
   return {
     title:
       summary ??
+      title ??
       (succeeded ? `${done}, with a problem` : `Could not ${phrase("it").toLowerCase()}`),
     text: [
       isOne ? `${rowText(rows[0])}:` : `${summary}.`,
@@ -95,12 +105,13 @@ function rowList(rows, total = rows.length, showsState = true) {
 /** A button for those of `rows` to which the operation applies. `onRun` is called at its end. */
 function TaskAction({ operation, label, rows, isSelection, onRun }) {
   const allows = useScope();
-  const suitable = rows.filter(operation.appliesTo);
+  const applicable = rows.filter(operation.appliesTo);
+  const suitable = operation.isPerTask ? latestOfEachTask(applicable) : applicable;
   if (!suitable.length) return null;
   const allowed = suitable.filter((row) => allows("queue.manage", holderOf(row)));
   const chosen = allowed.length ? allowed : suitable;
-  async function run(_, showProgress, signal) {
-    const result = await apply(operation, chosen, showProgress, signal);
+  async function run(_, context) {
+    const result = await apply(operation, chosen, context);
     onRun?.();
     return report(operation, chosen, result);
   }
@@ -109,7 +120,8 @@ function TaskAction({ operation, label, rows, isSelection, onRun }) {
   const named = names.size === 1 && name ? ` named ${shorten(name, 80)}` : "";
   const what = chosen.length > 1 ? countText(chosen) + named : `this ${name ? "task" : "message"}`;
   const left = [
-    [rows.length - suitable.length, "this does not apply to their state"],
+    [rows.length - applicable.length, "this does not apply to their state"],
+    [applicable.length - suitable.length, "they are earlier attempts of the same task"],
     [suitable.length - chosen.length, "this token may not manage their queue"],
   ].filter(([count]) => count);
   const confirm = {

@@ -1,27 +1,19 @@
-// Cancels all tasks of a queue that match, with one request. Unlike a selection of rows, this also
-// keeps the workers from starting the matches meanwhile.
+// Cancels all tasks of a queue that match, with one request. This keeps the workers from starting the matches meanwhile.
 
 import { Action, field } from "../actions.js";
-import { path, queues } from "../api.js";
+import { path } from "../api.js";
 import { plural, sentence, shorten } from "../format.js";
 import { html } from "../preact.js";
+import { loadPreview } from "../preview.js";
+import { CANCEL_EFFECT, cancellationProblems } from "./operations.js";
 
 const CONDITIONS = { state: "in the state", key: "with the key", search: "that match" };
 
 function report(counts) {
-  const tasks = (count) => plural(count, "task");
-  const { cancelled, cancelling, finished, ended_workflows, not_notified } = counts;
-  const title = `Cancelled ${tasks(cancelled)}`;
-  const problems = [
-    cancelling &&
-      `${tasks(cancelling)} did not stop in time, and may still succeed, but will not be retried`,
-    finished && `${tasks(finished)} ended in another way first`,
-    ended_workflows && `The rest of the chains or chords of ${tasks(ended_workflows)} does not run`,
-    not_notified &&
-      `The callers of ${tasks(not_notified)} are not notified: ${counts.not_notified_reason}`,
-  ]
-    .filter(Boolean)
-    .map(sentence);
+  const title = `Cancelled ${plural(counts.cancelled, "task")}`;
+  const problems = cancellationProblems(counts).map(({ text, count }) =>
+    sentence(`${text} (${plural(count, "task")})`),
+  );
   if (!problems.length) return title;
   const details = problems.map((text) => html`<p class="notice warn">${text}</p>`);
   return { title, details, text: `${title}. ${problems.join(" ")}` };
@@ -32,8 +24,9 @@ export function CancelMany({ queue, label, name, filter = {}, onRun }) {
   const conditions = Object.entries(CONDITIONS)
     .filter(([key]) => filter[key])
     .map(([key, words]) => `${words} “${shorten(filter[key], 80)}”`);
-  async function run(values) {
-    const wanted = name ?? (values.name || undefined);
+  const nameIn = (values) => name ?? (values.name || undefined);
+  async function run(values, { queues }) {
+    const wanted = nameIn(values);
     const body = { ...filter, name: wanted, all: !wanted && !conditions.length };
     const counts = await queues.post(path`queues/${queue}/tasks/cancel-many`, body);
     onRun?.();
@@ -42,7 +35,9 @@ export function CancelMany({ queue, label, name, filter = {}, onRun }) {
   const what = ["tasks", name && `named ${shorten(name, 80)}`, `of ${queue}`, ...conditions];
   const confirm = {
     title: `Cancel all ${what.filter(Boolean).join(" ")}?`,
-    text: "This includes those that are not shown. A waiting task never runs. A running one is interrupted, which can leave its work half done, and is not retried.",
+    text: CANCEL_EFFECT,
+    load: (values) => loadPreview(queue, "cancel", { ...filter, name: nameIn(values) }),
+    loadsOnInput: true,
     fields: !name && field("Only those with this name", "name", { placeholder: "Any name" }),
     dismiss: "Back",
   };

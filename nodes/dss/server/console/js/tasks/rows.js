@@ -48,12 +48,15 @@ export const isUnfinished = ({ state }) => state === "waiting" || state === "run
 /** A status has a run's steps, and a listing has its headers. */
 export const isRun = ({ steps, message }) =>
   !!(steps || message?.headers?.["dss-task"]?.startsWith("workflow "));
+export const isChild = ({ parent, message }) => !!(parent || message?.headers?.["dss-parent"]);
 /** Returns when a task's delay ends. That of a waiting run says nothing: its steps have the timers. */
 export const dueOf = (row) => (row.waiting?.reason === "workflow" ? undefined : row.due_at_ms);
 export const isDeadLetter = ({ state, location }) => state === "failed" && !!location;
 /** Returns the queue that stores the row's message. */
 export const holderOf = (row) => (isDeadLetter(row) ? row.location : row.queue);
 export const rowKey = (row) => `${row.id} ${holderOf(row)}`;
+/** Unlike its key, this stays the same when a row returns from a dead-letter queue. */
+export const messageKey = ({ id, queue }) => `${id} ${queue}`;
 export const stateOptions = (states) => states.map((state) => [state, STATES[state][0]]);
 
 export function fromRunning(attempt) {
@@ -168,13 +171,15 @@ export function stateBadge({ state, waiting }) {
   return badge(word, (state === "waiting" && REASON_TONES[waiting?.reason]) || tone);
 }
 
-export function stateLines(row) {
+/** `remedy` follows the reason why the task waits. */
+export function stateLines(row, remedy) {
   const { state, error, progress, cancelling } = row;
   const note = (text, tone) => text && html`<small class=${tone}>${shorten(text, 160)}</small>`;
   const failure = error && state !== "succeeded" && errorText(error);
   return html`<div class="lines">
     ${stateBadge(row)}
     ${note(situationOf(row))}
+    ${remedy}
     ${cancelling && note(`It was cancelled, ${isRun(row) ? "and is cleaning up" : "but has not stopped yet"}`, "warn")}
     ${progress != null && note(`Progress: ${JSON.stringify(progress)}`)}
     ${failure && (isUnfinished(row) ? note(`Last error: ${failure}`, "warn") : note(failure, "bad"))}

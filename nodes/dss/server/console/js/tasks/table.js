@@ -9,7 +9,16 @@ import { rowActions, selectionActions } from "./actions.js";
 import { CancelMany } from "./cancel_many.js";
 import { details } from "./details.js";
 import { statusOf } from "./operations.js";
-import { isUnfinished, rowKey, shortId, stateLines, taskIdOf, taskLines } from "./rows.js";
+import { remedy } from "./remedies.js";
+import {
+  isUnfinished,
+  messageKey,
+  rowKey,
+  shortId,
+  stateLines,
+  taskIdOf,
+  taskLines,
+} from "./rows.js";
 import { Scan } from "./scan.js";
 
 /** The limits of selecting all tasks of a name. */
@@ -19,7 +28,7 @@ const NAMED = { rowsMax: 10000, requestsMax: 400, pageSize: 500 };
 function useStatus(open, listed) {
   const allows = useScope();
   const isReadable = open && allows("queue.describe", open.queue);
-  const status = usePoll(async () => isReadable && statusOf(open), [open && rowKey(open)]).data;
+  const status = usePoll(async () => isReadable && statusOf(open), [open && messageKey(open)]).data;
   if (!open) return null;
   const { queue, id, task, key, message, body_preview, isStored } = listed ?? open;
   const identity = { queue, id, task, key, message, body_preview, isStored };
@@ -106,7 +115,8 @@ export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered, o
   }, [!!linked]);
   const [chosen, setSelected] = useState([]);
   const byKey = new Map(rows.map((row) => [rowKey(row), row]));
-  const openKey = open && rowKey(open);
+  const sameMessage = open && rows.find((row) => messageKey(row) === messageKey(open));
+  const openKey = open && rowKey(byKey.get(rowKey(open)) ?? sameMessage ?? open);
   const current = useStatus(open, byKey.get(openKey));
   const listed = rows.map((row) => ({ key: rowKey(row), row }));
   if (open && !byKey.has(openKey)) listed.unshift({ key: openKey, row: open });
@@ -133,7 +143,7 @@ export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered, o
       (item) => taskLines(item.row, expander(item)),
       "subject",
     ],
-    ["State", ({ row }) => stateLines(row), "state"],
+    ["State", ({ row }) => stateLines(row, remedy(row)), "state"],
     ...columns
       .filter(Boolean)
       .map(([heading, cell, kind]) => [heading, ({ row }) => cell(row), kind]),

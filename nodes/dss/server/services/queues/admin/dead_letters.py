@@ -2,31 +2,32 @@
 
 Groups are counted on each partition's leader, or on this node's replica if the leader does not
 respond.
-
-A selection is read only on a leader that has confirmed its leadership. A stale replica could still
-list a letter that has since been redriven and has died for another reason, and a drop would then
-delete a letter that does not match.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from heapq import nlargest
-from itertools import compress, islice
+from itertools import islice
 from operator import attrgetter
 from typing import Final
 
 import msgspec
 
-from dss.base.errors import Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.server.common.internal_limits import DEAD_REASONS_MAX
 from dss.server.core.metadata.commands import QueueEntry
-from dss.server.core.queues.blocks import SEQUENCE
 from dss.server.core.queues.failures import Death
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.search import Filter, index_of
 from dss.server.core.queues.workflows.runs import is_child
 from dss.server.services.queues.admin.peek import Search, require_partitions
+from dss.server.services.queues.admin.selections import (
+    Cutoff,
+    bound_of,
+    confirmed_partitions,
+    from_leaders,
+    selects_dead,
+)
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
@@ -35,7 +36,6 @@ GROUPS_READ_MAX: Final = 10_000
 """How many groups of one index are compared. Later ones count as other reasons."""
 LEADER_WAIT_S: Final = 5.0
 """How long a selection waits for a partition's leader, so that it survives an election."""
-LEADER_RETRY_S: Final = 0.1
 
 _count: Final = attrgetter("count")
 
@@ -75,7 +75,7 @@ class _SelectRequest(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_dead(self) -> bool:
-        return self.wanted.source is None and self.wanted.key is None
+        return selects_dead(self.wanted)
 
 
 _Selected = dict[int, tuple[tuple[int, ...], _Position | None]]
@@ -141,19 +141,24 @@ class Letters:
             await asyncio.sleep(0)
         return summary
 
-    async def select(self, queue: str, wanted: Filter) -> AsyncIterator[dict[int, tuple[int, ...]]]:
+    async def select(
+        self, queue: str, wanted: Filter, cutoff: Cutoff | None = None
+    ) -> AsyncIterator[dict[int, tuple[int, ...]]]:
         """Yield the sequence numbers of all matching dead letters, a batch per partition at a time.
 
         Letters that die after the first batch was read are skipped, so the caller may redrive each
         batch while consumers keep failing. A message in a dead-letter queue has no time of death,
         and is skipped if it was sent after all that were in that queue then.
 
-        A filter with a key selects messages instead of dead letters, under the same rule.
+        A filter with a key selects messages instead of dead letters, under the same rule. With
+        `cutoff`, the selection began when those bounds were read.
 
         Raises:
             Unavailable: a partition has no leader that can search it.
         """
         positions: dict[int, _Position | None] = dict.fromkeys(range(self._partitions.count))
+        if cutoff is not None:
+            positions = {partition: _Position(0, *bound) for partition, bound in cutoff.items()}
         while positions:
             found = await self._select_next(queue, wanted, positions)
             yield {partition: some for partition, (some, _) in found.items() if some}
@@ -163,37 +168,23 @@ class Letters:
         self, queue: str, wanted: Filter, positions: dict[int, _Position | None]
     ) -> _Selected:
         """Return the next batch of each partition in `positions`, from that partition's leader."""
-        loop = asyncio.get_running_loop()
-        found: _Selected = {}
-        deadline_s = loop.time() + LEADER_WAIT_S
-        while True:
-            request = _SelectRequest(queue, wanted, positions)
-            local, (responses, _) = await asyncio.gather(
-                self._select_led(request),
-                SELECT.call_each(self._transport, self._partitions.leaders(), request),
-            )
-            for part in (local, *responses.values()):
-                found |= part
-            positions = {each: at for each, at in positions.items() if each not in found}
-            if not positions:
-                return found
-            if loop.time() >= deadline_s:
-                raise Unavailable(
-                    f"partition {min(positions)} cannot be searched, because its leader is "
-                    "unreachable. Retry later, or select the messages by id",
-                    retry_after_ms=1_000,
-                )
-            await asyncio.sleep(LEADER_RETRY_S)
+        return await from_leaders(
+            self._transport,
+            self._partitions,
+            SELECT,
+            self._select_led,
+            lambda missing: _SelectRequest(queue, wanted, {at: positions[at] for at in missing}),
+            positions,
+            LEADER_WAIT_S,
+        )
 
     async def _select_led(self, request: _SelectRequest) -> _Selected:
         """Search those of the requested partitions that this node leads."""
-        led = [each for each in self._partitions.led if each in request.positions]
-        confirmed = await asyncio.gather(*map(self._partitions.confirm_leadership, led))
+        led = await confirmed_partitions(self._partitions, request.positions)
         # Fix the bounds of all partitions before the first search yields to the event loop.
         positions = {
             partition: request.positions[partition] or self._begin(request, partition)
-            for partition in compress(led, confirmed)
-            if partition in self._partitions.led
+            for partition in led
         }
         search = Search(self._partitions, request.queue, request.wanted, dead=request.is_dead)
         selected: _Selected = {}
@@ -218,11 +209,8 @@ class Letters:
 
     def _begin(self, request: _SelectRequest, partition: int) -> _Position:
         queue = self._partitions.machines[partition].queue(request.queue)
-        blocks = (
-            index_of(queue, request.is_dead, request.wanted).blocks if queue is not None else []
-        )
-        through = blocks[-1].columns[SEQUENCE][-1] if blocks else 0
-        return _Position(0, through, self._partitions.log_ms(partition))
+        index = index_of(queue, request.is_dead, request.wanted) if queue is not None else None
+        return _Position(0, *bound_of(index, self._partitions.log_ms(partition)))
 
 
 def _groups_of(index: MessageIndex, source: str | None) -> list[Group]:

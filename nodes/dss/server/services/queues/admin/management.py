@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -22,6 +22,7 @@ from dss.server.core.queues.records import key_hash
 from dss.server.core.queues.search import Filter
 from dss.server.services.queues.admin.dead_letters import Letters
 from dss.server.services.queues.admin.maintenance import Maintenance
+from dss.server.services.queues.admin.selections import Cutoff
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.services.queues.types import Outcome, as_kind, group_by_partition, set_outcomes
 
@@ -45,7 +46,10 @@ _LEASED: Final = Outcome(
 
 
 class Management:
-    """Executes the operations on messages that are not leased, and on dead letters."""
+    """Executes the operations on messages that are not leased, and on dead letters.
+
+    A `cutoff` limits an operation to what was there at its preview. It does not apply to ids.
+    """
 
     def __init__(self, partitions: Partitions, letters: Letters, maintenance: Maintenance) -> None:
         self._partitions = partitions
@@ -71,22 +75,26 @@ class Management:
             set_outcomes(outcomes, [group[offset] for offset in withdrawn.leased], _LEASED)
         return outcomes
 
-    async def purge(self, queue: str, key: str | None = None) -> int:
+    async def purge(self, queue: str, key: str | None = None, cutoff: Cutoff | None = None) -> int:
         """Delete all messages that are not leased, or those with `key`, and return their number."""
         await self._touch(queue)
         if is_internal_queue(queue):  # An error would stop a script that purges every queue.
             return 0
         if key is not None:
             wanted = Filter(key=key_hash(key))
-            return await self._run_on_some(queue, wanted, lambda some: Withdraw(queue, some))
-        return await self._run_on_all(lambda through: Purge(queue, through))
+            return await self._run_on_some(
+                queue, wanted, lambda some: Withdraw(queue, some), cutoff
+            )
+        return await self._run_on_all(lambda through: Purge(queue, through), cutoff, "through")
 
     async def promote(self, queue: str, ids: Sequence[str]) -> int:
         """End the delay of the given messages, and return how many were delayed."""
         await self._touch(queue)
         return await self._run_on_some(queue, ids, lambda some: Promote(queue, some))
 
-    async def redrive(self, queue: str, letters: Selection, to: str | None) -> int:
+    async def redrive(
+        self, queue: str, letters: Selection, to: str | None, cutoff: Cutoff | None = None
+    ) -> int:
         """Requeue the selected dead letters, and return their number.
 
         If `to` is set, they go to that queue. Only ids select the children of workflows.
@@ -95,30 +103,41 @@ class Management:
         if to is not None:
             await self._touch(to)
         if letters is None:
-            return await self._run_on_all(lambda until_ms: Redrive(queue, (), until_ms, to))
+            return await self._run_on_all(
+                lambda until_ms: Redrive(queue, (), until_ms, to), cutoff, "log_ms"
+            )
         if isinstance(letters, Filter):
             letters = msgspec.structs.replace(letters, skips_children=True)
-        return await self._run_on_some(queue, letters, lambda some: Redrive(queue, some, to=to))
+        return await self._run_on_some(
+            queue, letters, lambda some: Redrive(queue, some, to=to), cutoff
+        )
 
-    async def drop_dead(self, queue: str, letters: Selection) -> int:
+    async def drop_dead(self, queue: str, letters: Selection, cutoff: Cutoff | None = None) -> int:
         """Delete the selected dead letters, and return their number."""
         await self._touch(queue)
         if letters is None:
-            return await self._run_on_all(lambda until_ms: DropDead(queue, (), until_ms))
+            return await self._run_on_all(
+                lambda until_ms: DropDead(queue, (), until_ms), cutoff, "log_ms"
+            )
         # In a dead-letter queue, the failed messages of other queues are ordinary messages.
         is_moved = isinstance(letters, Filter) and letters.source is not None
         return await self._run_on_some(
             queue,
             letters,
             lambda some: Withdraw(queue, some) if is_moved else DropDead(queue, some),
+            cutoff,
         )
 
     async def _run_on_some(
-        self, queue: str, letters: Sequence[str] | Filter, command: _CommandFactory
+        self,
+        queue: str,
+        letters: Sequence[str] | Filter,
+        command: _CommandFactory,
+        cutoff: Cutoff | None = None,
     ) -> int:
         """Run a command on the dead letters with the given ids, or on all that match a filter."""
         if isinstance(letters, Filter):
-            batches = self._letters.select(queue, letters)
+            batches = self._letters.select(queue, letters, cutoff)
             return sum([await self._run_on_batch(batch, command) async for batch in batches])
         outcomes, groups = group_by_partition(letters, parse_id, self._partitions.count)
         for outcome in outcomes:
@@ -135,23 +154,33 @@ class Management:
         )
         return sum(result.count for result in results)
 
-    async def _run_on_all(self, command: Callable[[int | None], msgspec.Struct]) -> int:
+    async def _run_on_all(
+        self,
+        command: Callable[[int | None], msgspec.Struct],
+        cutoff: Cutoff | None,
+        limit: Literal["through", "log_ms"],
+    ) -> int:
         """Run a purge, redrive or dead-letter drop in every partition, and return the total count.
 
         One command handles a limited number of messages, so it is repeated until none remain. The
         repeated commands skip messages that arrived after the first command. The operation
         therefore ends even while new messages keep arriving.
+
+        Args:
+            limit: the field of a partition's bound that `command` takes.
         """
 
         async def drain(partition: int) -> int:
-            result = await self._submit_bulk(partition, command(None))
+            until = None if cutoff is None else getattr(cutoff[partition], limit)
+            result = await self._submit_bulk(partition, command(until))
             count = result.count
             while result.more:
                 result = await self._submit_bulk(partition, command(result.until))
                 count += result.count
             return count
 
-        return sum(await asyncio.gather(*map(drain, range(self._partitions.count))))
+        partitions = range(self._partitions.count) if cutoff is None else cutoff
+        return sum(await asyncio.gather(*map(drain, partitions)))
 
     async def _submit_bulk(self, partition: int, command: msgspec.Struct) -> BulkResult:
         """Submit a purge, redrive or dead-letter drop to one partition, or raise RemoteError.

@@ -7,8 +7,8 @@ their tasks could still start, or send retries.
 import asyncio
 import math
 import secrets
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from itertools import batched
 from typing import Final
@@ -28,10 +28,11 @@ from dss.server.core.queues.records import key_hash
 from dss.server.core.queues.search import Filter
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.admin.peek import Peeker, PeekRequest
+from dss.server.services.queues.admin.previews import COUNT_S, Counts, Kind
 from dss.server.services.queues.replicas.partitions import Partitions
-from dss.server.services.queues.tasks.cancellations import Cancellations
+from dss.server.services.queues.tasks.cancellations import MAY_HAVE_RETRY, Cancellations
 from dss.server.services.queues.tasks.notifier import NOTIFY_S, Notifier, Rights
-from dss.server.services.queues.tasks.situations import RETRY_BY_SENDING, Situations
+from dss.server.services.queues.tasks.situations import RETRY_BY_SENDING, Situation, Situations
 
 HOLD_MS: Final = 20_000
 """How long the queue stands still if this node fails. It exceeds a step's retries."""
@@ -47,6 +48,8 @@ class Conditions(msgspec.Struct, frozen=True):
     """The state of a task, or that of a message."""
     search: str = ""
     by_words: bool = True
+    ids: Sequence[str] | None = None
+    """Selects the tasks of these messages, instead of the other conditions."""
 
 
 class Tally(msgspec.Struct):
@@ -88,15 +91,18 @@ class BulkCancellation:
         self._tally = Tally()
         self._marked: dict[tuple[int, int], None] = {}
         """The partition and the sequence number of each leased match."""
+        self._has_read_all = True
 
     async def run(self, wait_ms: int) -> Tally:
         self._partitions.require_task_records()
-        state = self._conditions.state
         try:
-            if state in (None, TaskState.WAITING, TaskState.RUNNING, "leased"):
-                await self._cancel_matches("leased")
-            if state not in (TaskState.RUNNING, "leased"):
-                await self._cancel_matches(None if state == TaskState.WAITING else state)
+            await self._keep_hold()
+            if self._conditions.ids is not None:
+                await self._cancel_ids(self._conditions.ids)
+            else:
+                async for matches in self._matches():
+                    await self._cancel_all(matches)
+                    await self._keep_hold()
         finally:
             with suppress(DssError):  # The hold then expires.
                 await self._partitions.execute_for(self._entry, replace(self._hold, duration_ms=0))
@@ -105,6 +111,19 @@ class BulkCancellation:
             await asyncio.gather(*(self._await_end(*numbers, until_s) for numbers in some))
         return self._tally
 
+    async def count(self) -> Counts:
+        """Count the matches for a preview, without holding the queue."""
+        self._partitions.require_task_records()
+        clock = asyncio.get_running_loop().time
+        until_s = clock() + COUNT_S
+        found = Counter[str]()
+        async for matches in self._matches(until_s):
+            for item in matches:
+                found[Kind.LEASED if _is_running(item) else Kind.WAITING] += 1
+                if item.state == "leased":
+                    self._marked[item.partition, item.sequence] = None
+        return Counts(found, Counter(), self._has_read_all)
+
     async def _keep_hold(self) -> None:
         """Place the hold, or renew it when that is due. Call this before each step."""
         now_s = asyncio.get_running_loop().time()
@@ -112,11 +131,31 @@ class BulkCancellation:
             self._renewal_due_s = now_s + RENEWAL_S
             await self._partitions.execute_for(self._entry, self._hold)
 
-    async def _cancel_matches(self, state: str | None) -> None:
+    async def _matches(self, until_s: float = math.inf) -> AsyncIterator[list[PeekedItem]]:
+        """Yield the matches of each page, the leased ones first. Stop at `until_s`."""
+        state = self._conditions.state
+        passes: list[str | None] = []
+        if state in (None, TaskState.WAITING, TaskState.RUNNING, "leased"):
+            passes.append("leased")
+        if state not in (TaskState.RUNNING, "leased"):
+            passes.append(None if state == TaskState.WAITING else state)
+        for listed in passes:
+            request = self._first_page(listed)
+            while True:
+                items, positions = await self._peeker.peek(self._entry, request)
+                yield list(filter(self._is_match, items))
+                if positions is None:
+                    break
+                if asyncio.get_running_loop().time() >= until_s:
+                    self._has_read_all = False
+                    return
+                request = replace(request, positions=positions)
+
+    def _first_page(self, state: str | None) -> PeekRequest:
         conditions = self._conditions
         name = conditions.name and fitting_name(conditions.name)
         # Newest first, so that the request ends even while producers keep sending.
-        request = PeekRequest(
+        return PeekRequest(
             self._entry.name,
             BATCH_ITEMS_MAX,
             newest=True,
@@ -124,17 +163,40 @@ class BulkCancellation:
             text=conditions.search,
             by_words=conditions.by_words,
         )
-        while True:
+
+    async def _cancel_ids(self, ids: Sequence[str]) -> None:
+        seen: set[str] = set()
+        for some in batched(dict.fromkeys(ids), AT_ONCE, strict=False):
             await self._keep_hold()
-            items, positions = await self._peeker.peek(self._entry, request)
-            by_partition = defaultdict[int, list[PeekedItem]](list)
-            for item in filter(self._is_match, items):
-                by_partition[item.partition].append(item)
-            for partition, matches in by_partition.items():
-                await self._cancel(partition, matches)
-            if positions is None:
-                return
-            request = replace(request, positions=positions)
+            unfinished: list[PeekedItem] = []
+            for situation in await asyncio.gather(*map(self._latest_of, some)):
+                if situation.id and situation.id in seen:  # Two messages led to the same retry.
+                    continue
+                seen.add(situation.id)
+                if situation.state in UNFINISHED and situation.item is not None:
+                    unfinished.append(situation.item)
+                elif situation.state == TaskState.CANCELLED:
+                    self._tally.cancelled += 1
+                elif situation.state == TaskState.RETRIED:
+                    self._tally.escaped += 1
+                else:
+                    self._tally.finished += 1
+            await self._cancel_all(unfinished)
+
+    async def _latest_of(self, message_id: str) -> Situation:
+        """Look up a message, or the retry that its task has sent since."""
+        situation = await self._situations.of(self._entry, message_id, "message")
+        if situation.state in MAY_HAVE_RETRY and situation.lookup_id:
+            newest = await self._situations.of_task(self._entry, situation.lookup_id)
+            return newest if newest.stored.is_known else situation
+        return situation
+
+    async def _cancel_all(self, items: Iterable[PeekedItem]) -> None:
+        by_partition = defaultdict[int, list[PeekedItem]](list)
+        for item in items:
+            by_partition[item.partition].append(item)
+        for partition, matches in by_partition.items():
+            await self._cancel(partition, matches)
 
     def _is_match(self, item: PeekedItem) -> bool:
         conditions, headers = self._conditions, item.headers or {}
@@ -143,8 +205,7 @@ class BulkCancellation:
             return False
         if conditions.key not in (None, item.key):  # The index has only a hash.
             return False
-        is_running = item.state == "leased" and not item.life.is_provisional
-        if conditions.state == (TaskState.WAITING if is_running else TaskState.RUNNING):
+        if conditions.state == (TaskState.WAITING if _is_running(item) else TaskState.RUNNING):
             return False
         if conditions.name is None:
             return True
@@ -220,6 +281,10 @@ class BulkCancellation:
         if failure := await self._notifier.notify(item.id, steps, self._rights, retry_s):
             tally.not_notified += 1
             tally.not_notified_reason = tally.not_notified_reason or failure
+
+
+def _is_running(item: PeekedItem) -> bool:
+    return item.state == "leased" and not item.life.is_provisional
 
 
 def _retry_key(item: PeekedItem) -> bytes | None:

@@ -29,7 +29,7 @@ START_REPORT_S: Final = 1.0
 """A worker may report a start only after 0.1 s, and a busy one later."""
 FOLLOWED_MAX: Final = 100
 """To how many retries a cancellation follows a task without a task id, which has no tombstone."""
-_MAY_HAVE_RETRY: Final = (TaskState.RETRIED, TaskState.ACKNOWLEDGED)
+MAY_HAVE_RETRY: Final = (TaskState.RETRIED, TaskState.ACKNOWLEDGED)
 
 
 class Cancellation(NamedTuple):
@@ -216,7 +216,7 @@ class Cancellations:
 
     async def _follow_retry(self, entry: QueueEntry, situation: Situation) -> Situation:
         """Return the situation of a later message if a task's worker has sent the task again."""
-        may_have_retry = situation.state in _MAY_HAVE_RETRY or situation.outcome == STARTED
+        may_have_retry = situation.state in MAY_HAVE_RETRY or situation.outcome == STARTED
         return await self._newest(entry, situation) if may_have_retry else situation
 
     async def _newest(self, entry: QueueEntry, situation: Situation) -> Situation:

@@ -1,0 +1,66 @@
+// The actions that change a queue's settings, and that say so if a controller owns the settings.
+
+import { Action } from "./actions.js";
+import { path, queues } from "./api.js";
+import { code } from "./components.js";
+import { list } from "./format.js";
+import { html } from "./preact.js";
+
+const isSame = (a, b) => JSON.stringify(a ?? null) === JSON.stringify(b ?? null);
+const specField = (setting) => setting.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+
+function ownerNotice(by, owned) {
+  const [, namespace, name] = by.match(/^DSSQueue ([a-z0-9-]+)\/([a-z0-9][a-z0-9.-]*)$/) ?? [];
+  const where = name
+    ? html`Change ${code("spec.settings")} there:<br />${code(`kubectl edit dssqueue ${name} -n ${namespace}`)}`
+    : "Make the change there.";
+  return html`<p class="notice warn">${by} owns ${list(name ? owned.map(specField) : owned)}. ${where}</p>`;
+}
+
+/**
+ * A button that changes the settings `names` of a queue. Its dialog reads their current values.
+ * `dialog(settings, isOwned)` returns its `text` and `fields`, `changes(formValues, settings)` the
+ * wanted settings, and `done(settings)` the message about its success.
+ */
+export function ChangeSettings({ queue, label, title, names, dialog, changes, done }) {
+  const route = path`queues/${queue}`;
+  async function load() {
+    const settings = await queues.get(route);
+    const isOwned = (name) => !!settings.managed?.settings.includes(name);
+    const own = names(settings);
+    const owned = own.filter(isOwned);
+    const summary = owned.length > 0 && ownerNotice(settings.managed.by, owned);
+    if (owned.length === own.length) return { summary, isRefused: true };
+    return { ...dialog(settings, isOwned), summary, data: { settings, isOwned } };
+  }
+  async function run(values, { queues, data: { settings, isOwned } }) {
+    const wanted = Object.entries(changes(values, settings)).filter(([name]) => !isOwned(name));
+    const changed = await queues.patch(route, Object.fromEntries(wanted));
+    // A controller may have taken over a setting since the dialog was opened.
+    const kept = wanted.filter(([name]) => changed.managed?.settings.includes(name));
+    if (kept.some(([name, value]) => !isSame(changed[name], value))) {
+      throw new Error(`${changed.managed.by} owns this setting: change it there`);
+    }
+    return done(changed);
+  }
+  return html`<${Action} label=${label} scope=${["queue.manage", queue]} confirm=${{ title, load }} run=${run} />`;
+}
+
+export function PauseQueue({ queue }) {
+  const text = "Consumers get no messages until you resume the queue. Producers can still send.";
+  return html`<${ChangeSettings} queue=${queue} label="Pause" title="Pause ${queue}?"
+    names=${() => ["paused"]} dialog=${() => ({ text })} changes=${() => ({ paused: true })}
+    done=${() => `Paused ${queue}`} />`;
+}
+
+/** Ends both kinds of pause. The nodes' error names the controller that owns `paused`. */
+export function ResumeQueue({ queue, label = "Resume" }) {
+  const route = path`queues/${queue}`;
+  async function run(_, { queues: writes }) {
+    const [settings, stats] = await Promise.all([queues.get(route), queues.get(`${route}/stats`)]);
+    if (stats.pause_left_ms > 0) await writes.post(`${route}/resume`);
+    if (settings.paused) await writes.patch(route, { paused: false });
+    return `Resumed ${queue}`;
+  }
+  return html`<${Action} label=${label} scope=${["queue.manage", queue]} run=${run} />`;
+}
