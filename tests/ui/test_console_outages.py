@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 from console_page import SCOPED_TOKEN, TOKENS, expect
 
-from dss.client import Worker, sync
+from dss.client import sync
 from helpers.processes.dss_serve import Serve
 from helpers.waiting import wait_until
 from tools.cluster.http import http
@@ -98,8 +98,9 @@ def server(tmp_path_factory):
             queue.send("failed-mail")
             queue.reject(*queue.receive(wait=30), reason="no such user")
             queue.send("waiting-mail", key="tenant", delay=7_000)
-            worker = Worker(client, queue="mails")
-            worker.schedules.set("yearly-report", worker.task("report")(print).prepare(), "@yearly")
+            schedule = {"name": "yearly-report", "cron": "@yearly", "body_text": "1"}
+            url = f"{started.url}/v1/queues/mails/schedule"
+            assert http("PUT", url, schedule, token=TOKENS["client"]).status < 300
             marker = {"run_s": time.time(), "cron": "@daily", "next_s": time.time() + 86_400}
             client.cache.set("dss/schedules/mails/daily-report", marker)
             client.cache.set("price", 1234)
@@ -164,40 +165,61 @@ def refuse(status):
     return lambda route: route.fulfill(status=status, json={"detail": REFUSAL})
 
 
-@pytest.fixture
-def open_pages(new_console, server, held_lock):
-    """Every page in its own tab, because a real outage affects all of them at once."""
-    consoles = {}
-    for route in PAGES:
-        console = consoles[route] = new_console(server.url)
-        if len(consoles) == 1:
-            console.page.clock.install()  # All tabs share it.
-        console.open(route)
-        wait_for_page(console, route)
-    return consoles
+@contextmanager
+def intercepted(page, handler):
+    page.route(API, handler)
+    try:
+        yield
+    finally:
+        page.unroute(API)
 
 
-@pytest.mark.parametrize("fault", ["frozen", "stopped"])
-def test_outage__marks_every_open_page_as_outdated_until_it_ends(
-    open_pages, server, fault, tmp_path
+def recover(console, route):
+    # The page may already have recovered by itself.
+    console.page.locator("main > .read-problem button").evaluate_all("all => all[0]?.click()")
+    wait_for_page(console, route)
+
+
+@pytest.mark.parametrize("fault", ["frozen", "disconnected", 503, 403])
+def test_fault_that_begins_later__leaves_no_page_current_until_it_ends(
+    tab, server, held_lock, fault
 ):
-    with getattr(server, fault)():
-        for console in open_pages.values():
-            advance_until(console, console.page.get_by_text("The grey data below is from"))
-            advance_until(console, console.page.locator("main > .read-problem"))
-            assert_nothing_is_current(console)
-        overview = open_pages["overview"]
-        expect(overview.card("Problems")).to_contain_text("The state of the cluster is unknown")
-        if fault == "stopped":
-            banner = overview.page.locator("main > .read-problem")
-            expect(banner).to_contain_text(f"connection to 127.0.0.1:{server.port} is lost")
-            # The nodes of `dss serve` have only internal ports, and have stopped with it.
-            expect(banner.get_by_role("link")).to_have_count(0)
-        for route in ("overview", "queues/mails"):
-            open_pages[route].check_widths(tmp_path / route.replace("/", "-"))
-    for console in open_pages.values():
-        advance_until(console, console.page.get_by_text("All nodes healthy"))
-        expect(console.page.locator(".read-problem, .outdated")).to_have_count(0)
+    page = tab.page
+    faults = {
+        "frozen": server.frozen,
+        # The browser's view of a stopped server, without a restart for each page.
+        "disconnected": lambda: intercepted(page, lambda route: route.abort("connectionrefused")),
+    }
+    for route, text in PAGES.items():
+        visit(tab, route)
+        wait_for_page(tab, route)
+        with faults[fault]() if fault in faults else intercepted(page, refuse(fault)):
+            notice = page.locator(
+                "main > .read-problem", has_text=None if fault in faults else REFUSAL
+            )
+            advance_until(tab, notice)
+            assert_nothing_is_current(tab)
+            assert (text in page.locator("main").inner_text()) == (
+                fault != 403 and route != "overview"
+            )
+        recover(tab, route)
+
+
+def test_server_that_stops__turns_the_overviews_warnings_into_unknown(tab, server, tmp_path):
+    page = tab.open("overview", None)
+    wait_for_page(tab, "overview")
+    with server.stopped():
+        banner = page.locator("main > .read-problem", has_text="is lost")
+        advance_until(tab, banner)
+        expect(tab.card("Problems").get_by_role("listitem")).to_have_text(
+            ["UnknownThe state of the cluster is unknown"]
+        )
+        assert_nothing_is_current(tab)
+        expect(banner).to_contain_text(f"The connection to 127.0.0.1:{server.port} is lost")
+        # The nodes of `dss serve` have only internal ports, and have stopped with it.
+        expect(banner.get_by_role("link")).to_have_count(0)
+        tab.check_widths(tmp_path / "stopped")
+    wait_for_page(tab, "overview")
 
 
 @pytest.mark.parametrize("fault", ["frozen", "stopped"])
@@ -210,40 +232,37 @@ def test_page_that_is_opened_during_an_outage__shows_no_data(tab, server, fault)
             assert not tab.page.locator(".empty", has_not_text="No requests yet").count(), route
 
 
+def reads_of(console, route):
+    """Return the paths that a page reads, apart from those of the frame."""
+    paths = set()
+
+    def record(request):
+        paths.add(urlsplit(request.url).path)
+
+    console.open("nowhere", None)
+    expect(console.page.get_by_text("There is no such page")).to_be_visible()
+    console.page.on("request", record)
+    console.open(route, None)
+    wait_for_page(console, route)
+    console.page.remove_listener("request", record)
+    return [path for path in paths if re.search("/v1/(?!cluster$|node$)", path)]
+
+
 @pytest.mark.parametrize("status", [503, 403])
-def test_server_that_refuses_every_read__leaves_no_page_current(tab, held_lock, status):
+def test_any_one_read_that_is_refused__is_reported_on_its_page(tab, held_lock, status):
     page = tab.page
-    for route, text in PAGES.items():
-        visit(tab, route)
-        wait_for_page(tab, route)
-        page.route(API, refuse(status))
-        advance_until(tab, page.locator("main > .read-problem", has_text=REFUSAL))
-        assert_nothing_is_current(tab)
-        if status == 403:
-            assert text not in page.locator("main").inner_text()
-        page.unroute(API)
-        # After a 503, the page may already have recovered by itself.
-        page.locator("main > .read-problem button").evaluate_all("all => all[0]?.click()")
-        wait_for_page(tab, route)
-
-
-@pytest.mark.parametrize("route", PAGES)
-def test_any_one_read_that_is_refused__is_reported_on_its_page(tab, held_lock, route):
-    page, paths = tab.page, set()
-    tab.open("nowhere", None)
-    expect(page.get_by_text("There is no such page")).to_be_visible()
-    page.on("request", lambda request: paths.add(urlsplit(request.url).path))
-    tab.open(route, None)
-    wait_for_page(tab, route)
-    reads = sorted(path for path in paths if not path.endswith(("/v1/cluster", "/v1/node")))
-    assert reads
-    for path in reads:
-        for status in (503, 403):
-            page.route(lambda url, path=path: urlsplit(url).path == path, refuse(status))
+    for route in PAGES:
+        paths = reads_of(tab, route)
+        assert paths, route
+        # The tabs of a queue share the reads of its heading.
+        shared = ("/mails", "/stats", "/consumers", "/mails/history") if "mails?" in route else ()
+        for path in sorted(path for path in paths if not path.endswith(shared)):
+            pattern = re.compile(re.escape(path) + r"(\?|$)")
+            page.route(pattern, refuse(status))
             visit(tab, route)
-            expect(page.locator("main")).to_contain_text(REFUSAL)
+            expect(page.locator("main"), f"{route}: {path}").to_contain_text(REFUSAL)
             expect(page.get_by_text("Healthy", exact=True)).to_have_count(0)
-            page.unroute_all(behavior="wait")
+            page.unroute(pattern)
 
 
 def test_read_that_fails_later__greys_only_its_own_data_and_withdraws_its_badge(
@@ -261,6 +280,24 @@ def test_read_that_fails_later__greys_only_its_own_data_and_withdraws_its_badge(
     expect(tab.card("Held locks")).to_contain_text(REFUSAL)
     expect(page.locator(".outdated")).to_have_count(0)
     tab.check_widths(tmp_path / "locks")
+
+
+def test_running_task_that_cannot_be_read__has_a_notice_and_a_stopped_timer(tab, tmp_path):
+    attempt = {"queue": "mails", "id": "1-99", "name": "send", "task_id": "t", "running_ms": 61_000}
+    running = {"items": [attempt], "total": 1, "missing_nodes": []}
+    page = tab.page
+    page.route("**/queues:running", lambda route: route.fulfill(json=running))
+    page.route("**/tasks/status?*", refuse(503))
+    tab.open("workers", None)
+    card = tab.card("Running tasks")
+    card.get_by_role("button", expanded=False).click()
+    expect(card).to_contain_text("The task's current status could not be read")
+    page.route("**/queues:running", refuse(503))
+    advance_until(tab, card.locator(".outdated"))
+    page.clock.fast_forward("30:00")
+    card.get_by_role("checkbox").last.check()  # This renders the row again.
+    expect(card.locator(".state")).to_contain_text(["State", "for 1 min"])
+    tab.check_widths(tmp_path / "running")
 
 
 def test_read_that_hangs__is_marked_late_before_it_times_out(tab):

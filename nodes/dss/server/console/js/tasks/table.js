@@ -2,24 +2,36 @@
 
 import { usePoll } from "../api.js";
 import { useScope } from "../cluster.js";
-import { Table } from "../components.js";
+import { ReadProblem, Table, useOutdatedAt } from "../components.js";
 import { number, shorten } from "../format.js";
 import { html, useEffect, useRef, useState } from "../preact.js";
 import { rowActions, selectionActions } from "./actions.js";
 import { CancelMany } from "./cancel_many.js";
 import { details } from "./details.js";
 import { statusOf } from "./operations.js";
-import { isUnfinished, rowKey, shortId, stateLines, taskIdOf, taskLines } from "./rows.js";
+import { remedy } from "./remedies.js";
+import {
+  isUnfinished,
+  messageKey,
+  rowKey,
+  shortId,
+  stateLines,
+  taskIdOf,
+  taskLines,
+} from "./rows.js";
 import { Scan } from "./scan.js";
 
 /** The limits of selecting all tasks of a name. */
 const NAMED = { rowsMax: 10000, requestsMax: 400, pageSize: 500 };
 
-/** Returns the open row with its current status. `listed` is its row in the listing, if any. */
-function useStatus(open, listed) {
+function useStatus(open) {
   const allows = useScope();
   const isReadable = open && allows("queue.describe", open.queue);
-  const status = usePoll(async () => isReadable && statusOf(open), [open && rowKey(open)]).data;
+  return usePoll(async () => isReadable && statusOf(open), [open && messageKey(open)]);
+}
+
+/** Returns the open row with its current status. `listed` is its row in the listing, if any. */
+function withStatus(open, listed, status) {
   if (!open) return null;
   const { queue, id, task, key, message, body_preview, isStored } = listed ?? open;
   const identity = { queue, id, task, key, message, body_preview, isStored };
@@ -106,8 +118,13 @@ export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered, o
   }, [!!linked]);
   const [chosen, setSelected] = useState([]);
   const byKey = new Map(rows.map((row) => [rowKey(row), row]));
-  const openKey = open && rowKey(open);
-  const current = useStatus(open, byKey.get(openKey));
+  const sameMessage = open && rows.find((row) => messageKey(row) === messageKey(open));
+  const openKey = open && rowKey(byKey.get(rowKey(open)) ?? sameMessage ?? open);
+  const status = useStatus(open);
+  const current = withStatus(open, byKey.get(openKey), status.data);
+  const now = useOutdatedAt() ?? Date.now(); // The timers of outdated rows stand still.
+  const statusProblem = html`<${ReadProblem} poll=${{ error: status.error }}
+    title="The task's current status could not be read." />`;
   const listed = rows.map((row) => ({ key: rowKey(row), row }));
   if (open && !byKey.has(openKey)) listed.unshift({ key: openKey, row: open });
   const items = listed.map(({ key, row }) => ({ key, row: key === openKey ? current : row }));
@@ -133,7 +150,7 @@ export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered, o
       (item) => taskLines(item.row, expander(item)),
       "subject",
     ],
-    ["State", ({ row }) => stateLines(row), "state"],
+    ["State", ({ row }) => stateLines(row, remedy(row), now), "state"],
     ...columns
       .filter(Boolean)
       .map(([heading, cell, kind]) => [heading, ({ row }) => cell(row), kind]),
@@ -144,6 +161,6 @@ export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered, o
   return html`<div class="task-table">
     ${(rows.length > 0 || selected.length > 0) && bar}
     <${Table} columns=${all} rows=${items} rowKey=${({ key }) => key} empty=${empty}
-      detail=${({ key, row }) => key === openKey && details(row)} />
+      detail=${({ key, row }) => key === openKey && [statusProblem, details(row)]} />
   </div>`;
 }
