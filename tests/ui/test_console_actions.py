@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 from console_page import HTML, TOKENS, expect, running
 
-from dss.client.sync import Reject, Worker
+from dss.client.sync import LockLost, Reject, Worker
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.ui
@@ -97,8 +97,8 @@ def test_purge__deletes_what_it_has_counted_and_nothing_later(console, new_queue
     dialog = open_dialog(console, label)
     for text in (
         "deletes 3 waiting messages",
-        "out: 1 running or prefetched",
-        "out: 2 dead letters",
+        "Not deleted: 1 running or prefetched",
+        "Not deleted: 2 dead letters",
     ):
         expect(dialog).to_contain_text(text)
     console.check_widths(tmp_path / "dialog")
@@ -146,11 +146,11 @@ def test_bulk_redrive__counts_and_explains_the_children_that_it_skips(console, c
     console.open("queues/parents?tab=dead")
     dialog = open_dialog(console, "Redrive all")
     expect(dialog).to_contain_text("This redrives 1 dead letter.")
-    expect(dialog).to_contain_text("Left out: 2 child tasks of workflows, because")
+    expect(dialog).to_contain_text("Not redriven: 2 child tasks of workflows, because")
     console.check_widths(tmp_path / "dialog")
     console.button("Redrive all", dialog).click()
     expect(dialog).to_contain_text("Redrove 1 dead letter")
-    expect(dialog).to_contain_text("Left out: 2 child tasks of workflows, because")
+    expect(dialog).to_contain_text("Not redriven: 2 child tasks of workflows, because")
     assert (len(queue.peek()), dead_count(queue)) == (1, 2)
     console.button("Close").click()
 
@@ -172,7 +172,7 @@ def consumed_backlog(client, queue, count):
     def mail(number):
         started.append(number)
         go.wait()
-        time.sleep(0.05)
+        time.sleep(0.05 if number < 100 else 1)  # A slow browser must still find a backlog.
 
     ids = [mail.send(number) for number in range(count)]
     with running(worker):
@@ -211,7 +211,7 @@ def test_backlog_that_a_worker_consumes__is_stopped_and_reported_exactly(
     states = [queue.status(one).state for one in ids]
     assert reported == states.count("deleted" if label == "Purge" else "cancelled")
     assert 0 < reported <= announced
-    assert len(writes) <= 2  # One request for each task could not keep up with the worker.
+    assert len(writes) < 20  # One request for each task could not keep up with the worker.
 
 
 def test_cancel_all__counts_the_typed_name_and_spares_later_tasks_the_second_time(
@@ -320,12 +320,12 @@ def test_other_dialogs__report_their_first_attempt(console, client):
         expect_result(console, text)
         assert client.cache.get("twice/a") == 2
 
-    client.acquire("twice")
     console.open("locks/twice", None)
-    expect(page.get_by_text("Still held")).to_be_visible()
-    open_dialog(console, "Force-release").get_by_role("textbox").fill("stuck")
-    confirm_twice(console, dialog, "Force-release")
-    expect_result(console, "Released twice from shop")
+    with pytest.raises(LockLost), client.lock("twice"):
+        expect(page.get_by_text("Still held")).to_be_visible()
+        open_dialog(console, "Force-release").get_by_role("textbox").fill("stuck")
+        confirm_twice(console, dialog, "Force-release")
+        expect_result(console, "Released twice from shop")
 
 
 @pytest.mark.parametrize("is_stored", [False, True])

@@ -84,7 +84,7 @@ def test_setting_of_a_dssqueue__names_its_owner_instead_of_a_field(
 
     declare(rate=HOURLY, max_in_flight=5, paused=True)
     expect(remedy(console, "Resume queue")).to_have_count(0)
-    expect(console.page.locator(".toast")).to_contain_text("DSSQueue shop/mail")
+    expect(console.page.locator(".toast")).to_contain_text("kubectl edit dssqueue mail -n shop")
     console.open("queues/declared", None)
     console.button("Change limits").click()
     expect(dialog).to_contain_text("owns maxInFlight and rate")
@@ -109,6 +109,17 @@ def test_waits_without_a_button__name_the_command_or_the_page(console, client, t
         expect(console.row("order")).to_contain_text(f"dss task signal 'it'\\''s late' {run_id}")
         console.check_widths(tmp_path / "commands")
     client.queue("it's late").delete()
+
+
+def test_letter_in_a_dead_letter_queue__leads_to_its_redrive_instead_of_a_worker(
+    console, new_queue
+):
+    new_queue("morgue")
+    queue = new_queue("fails", 1, dead_letter_queue="morgue")
+    queue.reject(*queue.receive())
+    console.open("queues/morgue?tab=messages").get_by_role("link", name="Redrive it").click()
+    console.button("Redrive").click()
+    assert queue.receive(wait=30)
 
 
 def test_every_reason_of_the_nodes__has_a_remedy():

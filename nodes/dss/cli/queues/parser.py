@@ -87,9 +87,9 @@ _COMMANDS = {
     "schedules": ("tasks:schedules", "list the stored schedules, and those of workers",
                   "A schedule is overdue if its next run is more than a minute late."),
     "purge": ("admin:purge", "delete all messages that are not leased",
-              "The queue's own dead letters are kept, but not those that other queues have moved to "
-              "it. With --dead, only its own dead letters are deleted. A queue's "
-              "history keeps the deleted messages."),
+              "The queue's own dead letters are kept, but not those that other queues have moved "
+              "to it. With --dead, only its own dead letters are deleted. A queue's history "
+              "keeps the deleted messages."),
     "redrive": ("admin:redrive", "requeue dead letters", ""),
     "drop": ("admin:drop", "delete dead letters by id or by reason",
              "To delete all dead letters, use `dss queue purge --dead`."),

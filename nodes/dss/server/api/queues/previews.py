@@ -104,7 +104,7 @@ async def _preview(
         counts.is_complete,
         _effect(operation, counts),
         [
-            f"Left out: {text}{_WHY_KEPT.get(kind, '')}."
+            f"Not {'redriven' if operation == 'redrive' else 'deleted'}: {text}{_WHY_KEPT.get(kind, '')}."
             for kind, text in _amounts(operation, counts.kept, counts.is_complete)
         ],
         list(_notes(service, operation, entry, counts)),

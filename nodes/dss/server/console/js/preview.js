@@ -9,9 +9,10 @@ import { html } from "./preact.js";
  * nodes cannot count. The action is still offered then, because it may be what repairs the queue.
  */
 export async function loadPreview(queue, operation, conditions) {
+  const read = () => queues.get(path`queues/${queue}/preview`, { operation, ...conditions });
   let preview;
   try {
-    preview = await queues.get(path`queues/${queue}/preview`, { operation, ...conditions });
+    preview = await read().catch(read); // A second attempt outlasts an election.
   } catch (error) {
     const text = `This affects an unknown number of messages: ${sentence(error.message)}`;
     return { data: {}, summary: html`<p class="notice warn" role="alert">${text}</p>` };

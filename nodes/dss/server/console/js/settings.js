@@ -9,13 +9,20 @@ import { html } from "./preact.js";
 const isSame = (a, b) => JSON.stringify(a ?? null) === JSON.stringify(b ?? null);
 const specField = (setting) => setting.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
 
-function ownerNotice(by, owned) {
+/** Says who owns some settings, and where to change them. `format` renders a field or a command. */
+function ownership(by, owned, format = String) {
   const [, namespace, name] = by.match(/^DSSQueue ([a-z0-9-]+)\/([a-z0-9][a-z0-9.-]*)$/) ?? [];
-  const where = name
-    ? html`Change ${code("spec.settings")} there:<br />${code(`kubectl edit dssqueue ${name} -n ${namespace}`)}`
-    : "Make the change there.";
-  return html`<p class="notice warn">${by} owns ${list(name ? owned.map(specField) : owned)}. ${where}</p>`;
+  if (!name) return [`${by} owns ${list(owned)}. Make the change there.`];
+  const command = format(`kubectl edit dssqueue ${name} -n ${namespace}`);
+  return [
+    `${by} owns ${list(owned.map(specField))}. Change `,
+    format("spec.settings"),
+    " with ",
+    command,
+  ];
 }
+
+const ownedError = (by, owned) => new Error(ownership(by, owned).join(""));
 
 /**
  * A button that changes the settings `names` of a queue. Its dialog reads their current values.
@@ -29,7 +36,9 @@ export function ChangeSettings({ queue, label, title, names, dialog, changes, do
     const isOwned = (name) => !!settings.managed?.settings.includes(name);
     const own = names(settings);
     const owned = own.filter(isOwned);
-    const summary = owned.length > 0 && ownerNotice(settings.managed.by, owned);
+    const summary =
+      owned.length > 0 &&
+      html`<p class="notice warn">${ownership(settings.managed.by, owned, code)}</p>`;
     if (owned.length === own.length) return { summary, isRefused: true };
     return { ...dialog(settings, isOwned), summary, data: { settings, isOwned } };
   }
@@ -38,9 +47,10 @@ export function ChangeSettings({ queue, label, title, names, dialog, changes, do
     const changed = await queues.patch(route, Object.fromEntries(wanted));
     // A controller may have taken over a setting since the dialog was opened.
     const kept = wanted.filter(([name]) => changed.managed?.settings.includes(name));
-    if (kept.some(([name, value]) => !isSame(changed[name], value))) {
-      throw new Error(`${changed.managed.by} owns this setting: change it there`);
-    }
+    const refused = kept
+      .filter(([name, value]) => !isSame(changed[name], value))
+      .map(([name]) => name);
+    if (refused.length) throw ownedError(changed.managed.by, refused);
     return done(changed);
   }
   return html`<${Action} label=${label} scope=${["queue.manage", queue]} confirm=${{ title, load }} run=${run} />`;
@@ -53,12 +63,15 @@ export function PauseQueue({ queue }) {
     done=${() => `Paused ${queue}`} />`;
 }
 
-/** Ends both kinds of pause. The nodes' error names the controller that owns `paused`. */
+/** Ends both kinds of pause. */
 export function ResumeQueue({ queue, label = "Resume" }) {
   const route = path`queues/${queue}`;
   async function run(_, { queues: writes }) {
     const [settings, stats] = await Promise.all([queues.get(route), queues.get(`${route}/stats`)]);
     if (stats.pause_left_ms > 0) await writes.post(`${route}/resume`);
+    if (settings.paused && settings.managed?.settings.includes("paused")) {
+      throw ownedError(settings.managed.by, ["paused"]);
+    }
     if (settings.paused) await writes.patch(route, { paused: false });
     return `Resumed ${queue}`;
   }

@@ -238,7 +238,7 @@ OPERATIONS: Final = {
                     "kept": {"dead": 1},
                     "is_complete": True,
                     "effect": "This deletes 12 waiting messages.",
-                    "exceptions": ["Left out: 1 dead letter."],
+                    "exceptions": ["Not deleted: 1 dead letter."],
                     "notes": ["This cannot be undone."],
                     "cutoff": "7-1042-61000",
                 },

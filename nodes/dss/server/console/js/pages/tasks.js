@@ -159,7 +159,7 @@ function Coverage({ isRunning, error, scan, names, denied, rows = [], stop, exte
  * Returns the rows of a search with their current states. A search is not polled, so its unfinished
  * tasks are. After an action, a row that the search no longer finds stays, and shows how it ends.
  */
-function useCurrentRows(found) {
+function useCurrentRows(found, isSearching) {
   const shown = useRef({ found, departed: [], generation: 0 });
   if (found !== shown.current.found) {
     const { found: earlier = [], departed, generation } = shown.current;
@@ -170,7 +170,7 @@ function useCurrentRows(found) {
   }
   const { departed, generation } = shown.current;
   const followed = [...departed, ...(found ?? []).filter(isUnfinished)];
-  const statusFor = useStatuses(followed, generation);
+  const statusFor = useStatuses(followed, { generation, isPaused: isSearching });
   function current(row, fallback) {
     const { queue, id, task, key, message } = row;
     const status = statusFor(row) ?? fallback;
@@ -185,7 +185,7 @@ function useCurrentRows(found) {
 function Results({ openId, ...parameters }) {
   const search = useSearch(parameters);
   const { isRunning, scan, sourcesFor } = search;
-  const rows = useCurrentRows(search.rows);
+  const rows = useCurrentRows(search.rows, isRunning);
   const empty =
     !isRunning &&
     scan?.isComplete &&

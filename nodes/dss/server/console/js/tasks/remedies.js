@@ -29,6 +29,12 @@ const keyLimits = (row) => [
 const moreWorkers = ({ queue }) =>
   hint("Start another worker, or look for a hanging task on ", workers(queue), ".");
 
+function noWorker({ queue, message }) {
+  if (!message?.source) return hint("Start one, as with ", code("dss worker MODULE"), ".");
+  const letters = queueLink(queue, { tab: "dead", source: message.source }, "Redrive it");
+  return hint(`It has failed in ${message.source}. `, letters, " to run it there again.");
+}
+
 function signal(row) {
   const step = row.steps?.findLast(({ type, ended_at_ms }) => type === "signal" && !ended_at_ms);
   if (!step) return !row.steps && hint("Click its id to see what it waits for.");
@@ -55,7 +61,7 @@ const REMEDIES = {
   workflow: signal,
   unknown_task: () => hint("Deploy a worker that has this task, or cancel it."),
   wrong_arguments: () => hint("Deploy a worker that takes these arguments, or cancel the task."),
-  no_worker: () => hint("Start one, as with ", code("dss worker MODULE"), "."),
+  no_worker: noWorker,
   no_free_slot: moreWorkers,
   prefetched: moreWorkers,
   queued: ({ queue }) => hint("If it stays, check ", workers(queue), "."),

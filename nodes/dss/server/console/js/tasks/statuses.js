@@ -17,7 +17,7 @@ const READS_PER_POLL = 50;
  * Polls the statuses of messages, each given as `{queue, id}`. Returns the lookup of one. A change
  * of `generation` discards what is known. A failed read gives the state `unknown`, and a `problem`.
  */
-export function useStatuses(messages, generation) {
+export function useStatuses(messages, { generation, isPaused } = {}) {
   const allows = useScope();
   // The statuses outlast a change of `messages`, after which `usePoll` discards its data.
   const [known] = useState(() => new Map());
@@ -34,6 +34,7 @@ export function useStatuses(messages, generation) {
     );
   }
   async function load() {
+    if (isPaused) return true;
     const wanted = new Set(messages.map(messageKey));
     for (const key of known.keys()) if (!wanted.has(key)) known.delete(key);
     const due = messages.filter(isDue).sort((a, b) => readAt(a) - readAt(b));
@@ -46,6 +47,6 @@ export function useStatuses(messages, generation) {
     });
     return true;
   }
-  usePoll(load, [messages.map(messageKey), generation], POLL_MS);
+  usePoll(load, [messages.map(messageKey), generation, isPaused], POLL_MS);
   return (message) => entryOf(message)?.status;
 }
