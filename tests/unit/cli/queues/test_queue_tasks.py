@@ -182,6 +182,25 @@ def test_long_search__stops_and_continues_until_it_has_found_each_match_once(
 
 @pytest.mark.slow
 @pytest.mark.smoke
+def test_purge_of_a_dead_letter_queue__names_its_letters_before_it_deletes_them(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dss.cli.queues.admin.should_ask", lambda _: True)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y"))
+
+    async def scenario(dss: Dss, client: Client) -> None:
+        await dss("create", "failed")
+        jobs = client.queue("jobs")
+        await jobs.create(dead_letter_queue="failed")
+        await jobs.send(1)
+        await jobs.reject(*await jobs.receive())
+        code, out, err = await dss("purge", "failed")
+        assert err.startswith("This deletes 1 dead letter from other queues.")
+        assert (code, out.startswith("1 message deleted")) == (0, True)
+
+    with_dss(capsys, scenario)
+
+
 def test_delete__asks_only_on_a_terminal_and_if_messages_would_be_lost(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,6 +97,7 @@ async def _preview(
         raise Invalid(f"field {field!r} does not apply to the operation {operation}", field=field)
     entry = await service.get(queue)
     counts = await _count(service, queue, args)
+    left_out = "Not redriven" if operation == "redrive" else "Not deleted"
     has_cutoff = counts.cutoff is not None and operation != "delete"
     return 200, Preview(
         dict(counts.changed),
@@ -104,7 +105,7 @@ async def _preview(
         counts.is_complete,
         _effect(operation, counts),
         [
-            f"Not {'redriven' if operation == 'redrive' else 'deleted'}: {text}{_WHY_KEPT.get(kind, '')}."
+            f"{left_out}: {text}{_WHY_KEPT.get(kind, '')}."
             for kind, text in _amounts(operation, counts.kept, counts.is_complete)
         ],
         list(_notes(service, operation, entry, counts)),
