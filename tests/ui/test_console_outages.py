@@ -45,8 +45,12 @@ REFUSAL = "the test refuses this read"
 DASH = "\N{EN DASH}"
 API = "**/ui/api/**"
 LONGEST_POLL_MS = 30_000
-CURRENT_DATA = """main => [...main.querySelectorAll(".empty, .stat, .badge, table, .facts, svg")]
-    .filter((one) => !one.closest(".outdated")).map((one) => one.textContent)"""
+SNAPSHOT = """app => ({
+    banner: app.querySelector("main > .read-problem")?.textContent ?? "",
+    text: app.innerText,
+    current: [...app.querySelectorAll("main :is(.empty, .stat, .badge, table, .facts, svg)")]
+        .filter((one) => !one.closest(".outdated")).map((one) => one.textContent),
+})"""
 
 
 class Server(Serve):
@@ -144,21 +148,27 @@ def visit(console, route):
     console.open(route, None)
 
 
-def advance_until(console, locator):
-    """Let the browser's time pass until `locator` is visible."""
+def advance_until(console, condition):
+    """Let the browser's time pass until `condition()` is true, and return its result."""
 
-    def is_visible():
+    def attempt():
         console.page.clock.fast_forward(LONGEST_POLL_MS)
-        console.page.wait_for_timeout(100)
-        return locator.first.is_visible()
+        return condition()
 
-    wait_until(f"{locator} is visible", is_visible, 60)
+    return wait_until("the page reports the fault", attempt, 60)
 
 
-def assert_nothing_is_current(console):
-    page = console.page
-    assert page.locator("main").evaluate(CURRENT_DATA) == []
-    assert not re.search(r"\b[Hh]ealthy|Ready\b(?! )", page.locator("#app").inner_text())
+def check_outage(console, banner=""):
+    """Wait for a banner with that text, check that nothing looks current, and return the text."""
+
+    def with_banner():
+        snapshot = console.page.locator("#app").evaluate(SNAPSHOT)
+        return snapshot["banner"] and banner in snapshot["banner"] and snapshot
+
+    snapshot = advance_until(console, with_banner)
+    assert snapshot["current"] == []
+    assert not re.search(r"[Hh]ealthy|\bReady\b", snapshot["text"])
+    return snapshot["text"]
 
 
 def refuse(status):
@@ -194,14 +204,9 @@ def test_fault_that_begins_later__leaves_no_page_current_until_it_ends(
         visit(tab, route)
         wait_for_page(tab, route)
         with faults[fault]() if fault in faults else intercepted(page, refuse(fault)):
-            notice = page.locator(
-                "main > .read-problem", has_text=None if fault in faults else REFUSAL
-            )
-            advance_until(tab, notice)
-            assert_nothing_is_current(tab)
-            assert (text in page.locator("main").inner_text()) == (
-                fault != 403 and route != "overview"
-            )
+            shown = check_outage(tab, "" if fault in faults else REFUSAL)
+        # The last data stays, unless it is forbidden now. The overview has no last verdict.
+        assert (text in shown) == (fault != 403 and route != "overview"), route
         recover(tab, route)
 
 
@@ -209,15 +214,12 @@ def test_server_that_stops__turns_the_overviews_warnings_into_unknown(tab, serve
     page = tab.open("overview", None)
     wait_for_page(tab, "overview")
     with server.stopped():
-        banner = page.locator("main > .read-problem", has_text="is lost")
-        advance_until(tab, banner)
+        check_outage(tab, f"The connection to 127.0.0.1:{server.port} is lost")
         expect(tab.card("Problems").get_by_role("listitem")).to_have_text(
             ["UnknownThe state of the cluster is unknown"]
         )
-        assert_nothing_is_current(tab)
-        expect(banner).to_contain_text(f"The connection to 127.0.0.1:{server.port} is lost")
         # The nodes of `dss serve` have only internal ports, and have stopped with it.
-        expect(banner.get_by_role("link")).to_have_count(0)
+        expect(page.get_by_role("alert").get_by_role("link")).to_have_count(0)
         tab.check_widths(tmp_path / "stopped")
     wait_for_page(tab, "overview")
 
@@ -227,8 +229,7 @@ def test_page_that_is_opened_during_an_outage__shows_no_data(tab, server, fault)
     with getattr(server, fault)():
         for route in PAGES:
             visit(tab, route)
-            advance_until(tab, tab.page.locator("main > .read-problem"))
-            assert_nothing_is_current(tab)
+            check_outage(tab)
             assert not tab.page.locator(".empty", has_not_text="No requests yet").count(), route
 
 
@@ -271,9 +272,11 @@ def test_read_that_fails_later__greys_only_its_own_data_and_withdraws_its_badge(
     page = tab.open("locks/orders", None)
     expect(page.locator(".page-header .badge")).to_have_text("exclusive")
     page.route("**/explain", refuse(503))
-    advance_until(tab, page.get_by_text(REFUSAL))
-    expect(page.locator(".outdated")).to_contain_text("importer")
-    assert page.locator("main").evaluate(CURRENT_DATA) == []
+    advance_until(tab, page.get_by_text(REFUSAL).count)
+    expect(page.locator(".outdated").last).to_contain_text("importer")
+    expect(page.locator(".page-header .badge")).to_have_count(0)
+    expect(page.get_by_text("All nodes healthy")).to_be_visible()
+    tab.check_widths(tmp_path / "lock")
 
     page.route("**/locks?*", refuse(503))
     tab.open("locks", None)
@@ -293,19 +296,20 @@ def test_running_task_that_cannot_be_read__has_a_notice_and_a_stopped_timer(tab,
     card.get_by_role("button", expanded=False).click()
     expect(card).to_contain_text("The task's current status could not be read")
     page.route("**/queues:running", refuse(503))
-    advance_until(tab, card.locator(".outdated"))
+    advance_until(tab, card.locator(".outdated").count)
     page.clock.fast_forward("30:00")
     card.get_by_role("checkbox").last.check()  # This renders the row again.
     expect(card.locator(".state")).to_contain_text(["State", "for 1 min"])
     tab.check_widths(tmp_path / "running")
 
 
-def test_read_that_hangs__is_marked_late_before_it_times_out(tab):
+def test_read_that_hangs__is_reported_and_its_last_data_is_grey(tab, tmp_path):
     page = tab.open("queues", None)
     wait_for_page(tab, "queues")
     page.route("**/queues?*", lambda route: None)
-    advance_until(tab, tab.card("All queues").locator(".read-problem"))
-    expect(page.locator(".outdated")).to_contain_text("mails")
+    advance_until(tab, tab.card("All queues").locator(".read-problem").count)
+    expect(tab.card("All queues").locator(".outdated")).to_contain_text("mails")
+    tab.check_widths(tmp_path / "late")
     expect(tab.card("All queues")).not_to_contain_text("1 queue")
 
 

@@ -73,7 +73,8 @@ function scopeOf({ allow }) {
 }
 
 function health({ data: cluster, error }) {
-  if (!cluster) return badge(error?.status === 0 ? "Disconnected" : "State unknown", "unknown");
+  if (error?.status === 0) return badge("Disconnected", "bad");
+  if (!cluster) return badge("State unknown", "unknown");
   const problems = nodeProblems(cluster.nodes).filter(({ tone }) => tone !== "info");
   if (!problems.length) return badge("All nodes healthy", "good");
   return badge(plural(problems.length, "node problem"), problems[0].tone);

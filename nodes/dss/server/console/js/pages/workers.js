@@ -61,6 +61,7 @@ function useAttempts(name, field, queue) {
   const keyOf = (attempt) => `${attempt.id ?? attempt.task_id} ${attempt.queue}`;
   async function load(previous) {
     const listing = await queues.get(`queues:${name}`, { queue });
+    const readAt = Date.now();
     const attempts = new Map(listing[field].map((attempt) => [keyOf(attempt), attempt]));
     const tasks = new Map([...(previous?.tasks ?? [])].filter(([key]) => attempts.has(key)));
     const missing = [...attempts].filter(([key]) => !tasks.has(key)).slice(0, LOOKUPS_PER_POLL);
@@ -71,7 +72,7 @@ function useAttempts(name, field, queue) {
         (error) => isTransient(error) || tasks.set(key, undefined),
       );
     });
-    return { ...listing, tasks, taskOf: (attempt) => tasks.get(keyOf(attempt)) };
+    return { ...listing, readAt, tasks, taskOf: (attempt) => tasks.get(keyOf(attempt)) };
   }
   return usePoll(load, [queue]);
 }
@@ -100,9 +101,9 @@ function Tasks({ name }) {
   const running = useAttempts("running", "items", name);
   const finished = useAttempts("finished", "recent", name);
   const queue = !name && ["Queue", (one) => queueLink(one.queue), "wide"];
-  function runningTable({ items, taskOf }, empty) {
+  function runningTable({ items, readAt, taskOf }, empty) {
     const rows = items.map((one) => ({
-      ...fromRunning(one),
+      ...fromRunning(one, readAt),
       ...(taskOf(one) && { task: taskOf(one) }),
     }));
     return html`<${TaskTable} rows=${rows} columns=${[queue]}

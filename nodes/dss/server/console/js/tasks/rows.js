@@ -59,7 +59,7 @@ export const rowKey = (row) => `${row.id} ${holderOf(row)}`;
 export const messageKey = ({ id, queue }) => `${id} ${queue}`;
 export const stateOptions = (states) => states.map((state) => [state, STATES[state][0]]);
 
-export function fromRunning(attempt) {
+export function fromRunning(attempt, readAt = Date.now()) {
   const { queue, id, name, task_id, process, cancelling, uninterruptible } = attempt;
   return {
     queue,
@@ -67,7 +67,7 @@ export function fromRunning(attempt) {
     state: "running",
     task: name ? { name, id: task_id } : undefined,
     worker: process,
-    started_at_ms: Date.now() - attempt.running_ms,
+    started_at_ms: readAt - attempt.running_ms,
     progress: attempt.progress_json ? parseProgress(attempt.progress_json) : undefined,
     cancelling,
     uninterruptible,

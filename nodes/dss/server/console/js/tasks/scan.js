@@ -29,7 +29,7 @@ export function runningSource(queue) {
     const { items, total, missing_nodes } = await queues.get("queues:running", { queue });
     const isPartial = total > items.length || missing_nodes.length > 0;
     const gap = isPartial && "some are not listed, because they are too many or a node is missing";
-    return { rows: items.map(fromRunning), gap };
+    return { rows: items.map((item) => fromRunning(item)), gap };
   }
   return { queue, what: "running tasks", load };
 }
