@@ -4,6 +4,7 @@ A page is either loaded during a fault, or is open when the fault begins. The br
 advanced to the next poll, so that no test waits for an interval or a timeout.
 """
 
+import itertools
 import json
 import re
 import signal
@@ -150,9 +151,12 @@ def visit(console, route):
 
 def advance_until(console, condition):
     """Let the browser's time pass until `condition()` is true, and return its result."""
+    # A slow machine needs longer to respond, before the next leap makes the reads time out.
+    pauses_ms = itertools.count(100, 200)
 
     def attempt():
         console.page.clock.fast_forward(LONGEST_POLL_MS)
+        console.page.wait_for_timeout(next(pauses_ms))
         return condition()
 
     return wait_until("the page reports the fault", attempt, 60)
@@ -332,7 +336,7 @@ def test_workers_of_a_missing_node__are_not_reported_as_absent(tab):
     partial = {"items": [], "total": 0, "missing_nodes": ["queue-2"]}
     tab.page.route("**/queues:workers", lambda route: route.fulfill(json=partial))
     tab.open("workers", None)
-    expect(tab.card("Workers")).to_contain_text("The data of queue-2 could not be read")
+    expect(tab.card("Workers")).to_contain_text("incomplete: queue-2 could not be read")
     expect(tab.card("Workers")).not_to_contain_text("No worker is connected")
 
 

@@ -80,7 +80,9 @@ const refresh = () => events.dispatchEvent(new Event("refresh"));
 /** Says that a read has failed or is late. `title` names the read, and `children` add advice. */
 export function ReadProblem({ poll: { error, outdated }, title, children }) {
   if (!error && !outdated) return null;
-  const heading = error ? (title ?? "This could not be read.") : "The response is late.";
+  // The nodes' messages begin in lower case.
+  const mark = /^[a-z]/.test(error?.message ?? "") ? ":" : ".";
+  const heading = (error ? (title ?? "This could not be read") : "The response is late") + mark;
   const text = [
     error && sentence(error.message),
     outdated && `The grey data below is from ${clock(outdated.at)}, and may be out of date.`,
@@ -116,7 +118,7 @@ export function Loaded({ poll, title, advice, isQuiet, children }) {
 export function MissingNodes({ ids }) {
   if (!ids.length) return null;
   return html`<p class="notice read-problem warn" role="status">
-    <span><strong>This is incomplete.</strong> The data of ${list(ids)} could not be read.</span>
+    <span><strong>The data below is incomplete:</strong> ${list(ids)} could not be read.</span>
   </p>`;
 }
 

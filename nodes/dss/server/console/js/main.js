@@ -95,8 +95,8 @@ function outage({ error, outdated }) {
   const direct = cluster && isDirect(cluster);
   const title =
     error?.status === 0
-      ? `The connection to ${direct ? cluster.servedBy : window.location.host} is lost.`
-      : "The cluster's state could not be read.";
+      ? `The connection to ${direct ? cluster.servedBy : window.location.host} is lost`
+      : "The cluster's state could not be read";
   const others = direct
     ? cluster.nodes.filter(({ id, data }) => data && id !== cluster.servedBy)
     : [];

@@ -38,7 +38,7 @@ export const bySeverity = (problems) =>
 
 /** Returns the problem that `what` could not be checked. Without an `error`, its read is late. */
 export function unknown(what, error) {
-  const next = error ? sentence(error.message) : "The response is late.";
+  const next = error ? `A read has failed: ${sentence(error.message)}` : "The response is late.";
   return problem("unknown", `The state of ${what} is unknown`, next);
 }
 

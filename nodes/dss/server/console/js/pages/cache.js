@@ -107,9 +107,9 @@ export function CachePage({ parameters: { prefix, cursor } }) {
   const [hits, misses] = [total("hits"), total("misses")];
   const stats = [
     ["Hit ratio", hitRatio({ hits, misses }), "since the nodes started"],
-    ["Hits", number(hits), `and ${number(misses)} misses`],
+    ["Hits", number(hits), misses != null && `and ${number(misses)} misses`],
     ["Evictions", number(total("evictions"))],
-    ["In memory", bytes(total("bytes")), plural(total("keys"), "cache line")],
+    ["In memory", bytes(total("bytes")), reports.length > 0 && plural(total("keys"), "cache line")],
   ];
   const counted = (cell) => (node) => (node.data ? cell(node.data.counts) : muted("–"));
   const nodeColumns = [

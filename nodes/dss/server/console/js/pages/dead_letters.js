@@ -103,6 +103,6 @@ export function DeadLetters({ queue, parameters }) {
   <//>`;
   const note = target && html`Failed messages move to ${nameLink("queues", target)}.`;
   return html`
-    <${Loaded} poll=${groups} title="The reasons could not be read." isQuiet>${reasons}<//>
+    <${Loaded} poll=${groups} title="The reasons could not be read" isQuiet>${reasons}<//>
     <${Card} title="Dead letters" note=${note} actions=${actions}><${Loaded} poll=${poll}>${page}<//><//>`;
 }

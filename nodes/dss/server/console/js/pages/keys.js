@@ -40,7 +40,7 @@ export function Keys({ name, route }) {
     <${Table} columns=${[key, ["Own settings", settingsOf]]} rows=${items} />
   <//>`;
   return html`<${Card} title="Busiest keys" note=${note}><${Loaded} poll=${poll}>${table}<//><//>
-    <${Loaded} poll=${overrides} title="The paused and limited keys could not be read." isQuiet>${own}<//>`;
+    <${Loaded} poll=${overrides} title="The paused and limited keys could not be read" isQuiet>${own}<//>`;
 }
 
 const keyRoute = (queue) => path`queues/${queue}/key`;

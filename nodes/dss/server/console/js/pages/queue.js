@@ -239,7 +239,7 @@ function Summary({ queue: { name, route, settings, stats, consumers, history, hi
         done=${() => `${name} is fair now`} />`
     }`;
   return html`
-    <${ReadProblem} poll=${{ error: historyError }} title="The charts' earlier samples could not be read." />
+    <${ReadProblem} poll=${{ error: historyError }} title="The charts' earlier samples could not be read" />
     <div class="columns">
       ${chart("Depth", compact, { ready: "ready", delayed: "delayed", running: "leased", dead: "dead" })}
       ${chart("Rates", rate, { sent: "sentRate", acked: "ackRate" })}

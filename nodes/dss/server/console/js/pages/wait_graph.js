@@ -97,7 +97,7 @@ function box({ x, y, label, process, isLock, to }) {
 /** Draws the parts of the graph that contain `lock`, or a lock whose name starts with `prefix`. */
 export function WaitGraph({ lock, prefix = "" }) {
   const poll = usePoll(() => locks.get("locks:waits"), []);
-  return html`<${Loaded} poll=${poll} title="The wait-for graph could not be read." isQuiet>
+  return html`<${Loaded} poll=${poll} title="The wait-for graph could not be read" isQuiet>
     ${(waits) => graphCard(waits, lock, prefix)}
   <//>`;
 }

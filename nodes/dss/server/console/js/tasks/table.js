@@ -124,7 +124,7 @@ export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered, o
   const current = withStatus(open, byKey.get(openKey), status.data);
   const now = useOutdatedAt() ?? Date.now(); // The timers of outdated rows stand still.
   const statusProblem = html`<${ReadProblem} poll=${{ error: status.error }}
-    title="The task's current status could not be read." />`;
+    title="The task's current status could not be read" />`;
   const listed = rows.map((row) => ({ key: rowKey(row), row }));
   if (open && !byKey.has(openKey)) listed.unshift({ key: openKey, row: open });
   const items = listed.map(({ key, row }) => ({ key, row: key === openKey ? current : row }));
