@@ -107,7 +107,7 @@ def test_key_of_a_queue_made_fair__is_paused_limited_and_purged(console, client,
     page.keyboard.press("Enter")
     expect(console.card("Key")).to_contain_text("Paused; 5 per s")
     console.check_widths(tmp_path / "key")
-    console.button("Resume key").click()
+    console.button("Resume key", console.card("Key")).click()
     console.confirm("Purge key")
     assert [one.key for one in queue.peek()] == ["other"]
 
