@@ -299,6 +299,7 @@ def test_running_task_that_cannot_be_read__has_a_notice_and_a_stopped_timer(tab,
     card = tab.card("Running tasks")
     card.get_by_role("button", expanded=False).click()
     expect(card).to_contain_text("The task's current status could not be read")
+    expect(card).to_contain_text("ArgumentsUnknown")
     page.route("**/queues:running", refuse(503))
     advance_until(tab, card.locator(".outdated").count)
     page.clock.fast_forward("30:00")
@@ -307,11 +308,17 @@ def test_running_task_that_cannot_be_read__has_a_notice_and_a_stopped_timer(tab,
     tab.check_widths(tmp_path / "running")
 
 
-def test_read_that_hangs__is_reported_and_its_last_data_is_grey(tab, tmp_path):
+def test_read_that_hangs__is_reported_as_late_before_it_times_out(tab, tmp_path):
     page = tab.open("queues", None)
     wait_for_page(tab, "queues")
     page.route("**/queues?*", lambda route: None)
-    advance_until(tab, tab.card("All queues").locator(".read-problem").count)
+    page.clock.pause_at(time.time() + 600)
+
+    def is_late():
+        page.clock.run_for(1_000)
+        return tab.card("All queues").get_by_text("The response is late").count()
+
+    wait_until("the read is late", is_late, 60)
     expect(tab.card("All queues").locator(".outdated")).to_contain_text("mails")
     tab.check_widths(tmp_path / "late")
     expect(tab.card("All queues")).not_to_contain_text("1 queue")

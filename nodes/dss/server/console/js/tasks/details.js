@@ -22,12 +22,12 @@ function time(unixMs) {
   return `${dateTime(unixMs)} (${leftMs >= 1000 ? `in ${duration(leftMs)}` : ago(-leftMs)})`;
 }
 
-function taskFacts({ name, framework, id, args, kwargs }, messageId) {
+function taskFacts({ name, framework, id, args, kwargs }, messageId, whyNoArguments) {
   return [
     ["Task", withoutOverrides(framework ? `${name} (${frameworkName(framework)})` : name)],
     ["Task id", withoutOverrides(id)],
     ["Message id", id === messageId ? null : messageId],
-    ["Arguments", withoutOverrides(args) ?? (kwargs ? null : NOT_SHOWN)],
+    ["Arguments", withoutOverrides(args) ?? (kwargs ? null : whyNoArguments)],
     ["Keyword arguments", kwargs === "{}" ? null : withoutOverrides(kwargs)],
   ];
 }
@@ -72,12 +72,13 @@ function storedMessage({ task, message, body_preview }) {
     : stored;
 }
 
-export function details(row) {
+/** `hasStatus` is false while the row has only the fields of its listing. */
+export function details(row, hasStatus) {
   const { id, error } = row;
   const task = row.task && isRun(row) ? { ...row.task, framework: "workflow" } : row.task;
   const traceback = error?.traceback && `${error.traceback}\n${errorText(error)}`;
   return html`
-    <${Facts} items=${[...(task ? taskFacts(task, id) : []), ...statusFacts(row)]} />
+    <${Facts} items=${[...(task ? taskFacts(task, id, hasStatus ? NOT_SHOWN : "Unknown") : []), ...statusFacts(row)]} />
     ${timeline(row)}
     ${traceback && html`<pre aria-label="Traceback" tabindex="0">${traceback}</pre>`}
     ${storedMessage(row)}`;

@@ -161,6 +161,6 @@ export function TaskTable({ rows, columns = [], empty, sourcesFor, isFiltered, o
   return html`<div class="task-table">
     ${(rows.length > 0 || selected.length > 0) && bar}
     <${Table} columns=${all} rows=${items} rowKey=${({ key }) => key} empty=${empty}
-      detail=${({ key, row }) => key === openKey && [statusProblem, details(row)]} />
+      detail=${({ key, row }) => key === openKey && [statusProblem, details(row, !!status.data)]} />
   </div>`;
 }
