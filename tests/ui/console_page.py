@@ -10,10 +10,10 @@ MANAGER_TOKEN = "manager-0123456789abcdef0123456789"
 HTML = "<img src=x onerror=alert(1)>&amp;\"'#?%"
 
 
-def expect(locator):
+def expect(locator, message=None):
     from playwright import sync_api  # Other targets collect this without the ui extra.
 
-    return sync_api.expect(locator)
+    return sync_api.expect(locator, message)
 
 
 @contextmanager

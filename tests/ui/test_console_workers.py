@@ -61,6 +61,7 @@ def test_tasks__are_explained_cancelled_and_run_now(console, reports, tmp_path):
     console.open("queues/reports?tab=workers", None)
     expect(page.get_by_role("heading", level=1)).to_have_text("reports")
     dialog = console.submit("Cancel task", console.row("render"))
+    expect(dialog.get_by_role("heading")).to_have_text("Marked as cancelled, but not stopped yet")
     expect(dialog).to_contain_text("Still running, but will not be retried: it runs in a thread")
     console.check_widths(tmp_path / "not-cancelled")
     console.button("Close").click()
@@ -106,7 +107,7 @@ def test_key_of_a_queue_made_fair__is_paused_limited_and_purged(console, client,
     page.keyboard.press("Enter")
     expect(console.card("Key")).to_contain_text("Paused; 5 per s")
     console.check_widths(tmp_path / "key")
-    console.button("Resume key").click()
+    console.button("Resume key", console.card("Key")).click()
     console.confirm("Purge key")
     assert [one.key for one in queue.peek()] == ["other"]
 

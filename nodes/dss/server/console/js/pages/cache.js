@@ -2,15 +2,17 @@
 
 import { Action } from "../actions.js";
 import { cache, firstFilledPage, fromEach, node as nodeApi, parseJson, usePoll } from "../api.js";
-import { ClusterContext, withRole } from "../cluster.js";
+import { ClusterContext, unreadIds, withRole } from "../cluster.js";
 import {
   badge,
   Card,
   code,
   Empty,
   Facts,
+  failureBadge,
   Header,
   Loaded,
+  MissingNodes,
   meter,
   muted,
   nameLink,
@@ -45,12 +47,12 @@ function deleteKey(key) {
     title: `Delete ${key}?`,
     text: "The value is deleted from the backing store too.",
   };
-  const run = () => cache.delete("cache:value", { key }).then(() => `Deleted ${key}`);
+  const run = (_, { cache }) => cache.delete("cache:value", { key }).then(() => `Deleted ${key}`);
   return html`<${Action} label="Delete" scope=${["cache.write", key]} tone="danger"
     confirm=${confirm} run=${run} />`;
 }
 
-async function deletePrefix(prefix, showProgress) {
+async function deletePrefix(prefix, { cache, showProgress }) {
   let [count, kept, after] = [0, 0, ""];
   do {
     const request = { prefix, after, keep_control_state: true };
@@ -100,17 +102,18 @@ function BackingStore({ nodes }) {
 
 export function CachePage({ parameters: { prefix, cursor } }) {
   const nodes = withRole(useContext(ClusterContext).nodes, "cache");
-  const total = (name) => sum(nodes, (node) => node.data?.counts[name]);
+  const reports = nodes.flatMap((node) => node.data ?? []);
+  const total = (name) => (reports.length ? sum(reports, ({ counts }) => counts[name]) : null);
   const [hits, misses] = [total("hits"), total("misses")];
   const stats = [
     ["Hit ratio", hitRatio({ hits, misses }), "since the nodes started"],
-    ["Hits", number(hits), `and ${number(misses)} misses`],
+    ["Hits", number(hits), misses != null && `and ${number(misses)} misses`],
     ["Evictions", number(total("evictions"))],
-    ["In memory", bytes(total("bytes")), plural(total("keys"), "cache line")],
+    ["In memory", bytes(total("bytes")), reports.length > 0 && plural(total("keys"), "cache line")],
   ];
   const counted = (cell) => (node) => (node.data ? cell(node.data.counts) : muted("–"));
   const nodeColumns = [
-    ["Node", ({ id, isDown }) => [id, " ", isDown && badge("Unreachable", "bad")]],
+    ["Node", ({ id, error }) => [id, " ", error && failureBadge(error)]],
     ["Hit ratio", counted(hitRatio), "number"],
     ["Evictions", counted(({ evictions }) => number(evictions)), "number"],
     ["Cache lines", counted(({ keys }) => number(keys)), "number"],
@@ -124,7 +127,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
   const actions = html`
     <${Search} label="Search by prefix" parameter="prefix" value=${prefix} />
     <${Action} label="Delete by prefix" tone="danger" disabled=${!prefix} confirm=${confirm}
-      scope=${["cache.write", prefix ?? ""]} run=${(_, showProgress) => deletePrefix(prefix, showProgress)} />`;
+      scope=${["cache.write", prefix ?? ""]} run=${(_, context) => deletePrefix(prefix, context)} />`;
   const empty = html`<${Empty} title=${prefix ? "No key matches" : "The cache is empty"}>
     Store a value with ${code("dss cache set KEY VALUE")}, or run ${code("dss demo")}.
   <//>`;
@@ -137,6 +140,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
     <${Pager} cursor=${cursor} next=${next} />`;
   return html`
     <${Header} title="Cache" />
+    <${MissingNodes} ids=${unreadIds(nodes)} />
     <${Stats} items=${stats} />
     <${Card} title="Cache nodes"><${Table} columns=${nodeColumns} rows=${nodes} /><//>
     <${BackingStore} nodes=${nodes} />
@@ -180,12 +184,11 @@ async function loadValue(key) {
   return { type, size: data.byteLength, expiresAt, text: shorten(text, VALUE_CHARACTERS_MAX) };
 }
 
-const mesi = ({ data }) =>
-  data ? (MESI[data.state] ?? ["In transition", "", "A request is in progress."]) : null;
+const mesi = ({ state }) => MESI[state] ?? ["In transition", "", "A request is in progress."];
 const LINES = [
   ["Node", ({ id, data }) => [id, " ", data?.home === id && badge("Home")]],
-  ["State", (node) => badge(...(mesi(node) ?? ["Unreachable", "bad"]))],
-  ["Meaning", (node) => muted(mesi(node)?.[2] ?? node.error.message), "wide"],
+  ["State", ({ data, error }) => (data ? badge(...mesi(data)) : failureBadge(error))],
+  ["Meaning", ({ data, error }) => muted(data ? mesi(data)[2] : error.message), "wide"],
   ["Version", ({ data }) => data?.version || muted("–"), "number"],
 ];
 
@@ -194,9 +197,14 @@ export function CacheKey({ name: key }) {
   const lines = usePoll(() => fromEach(nodes, (api) => api.get("cache:line", { key })), [key]);
   const value = usePoll(() => loadValue(key), [key], STORE_POLL_MS);
   const states = (rows) => {
-    const { owner, sharers } = rows.find(({ id, data }) => data?.home === id)?.data ?? {};
-    return html`<${Table} columns=${LINES} rows=${rows} />
-      <${Facts} items=${[["Owner", owner || null], ["Sharers", list(sharers ?? []) || null]]} />`;
+    const home = rows.find(({ id, data }) => data?.home === id)?.data;
+    const copies = home
+      ? [
+          ["Owner", home.owner || null],
+          ["Sharers", list(home.sharers ?? []) || null],
+        ]
+      : [["Owner and sharers", "Unknown, because the key's home could not be read"]];
+    return html`<${Table} columns=${LINES} rows=${rows} /><${Facts} items=${copies} />`;
   };
   const facts = ({ type, size, expiresAt }) => [
     ["Content type", type],

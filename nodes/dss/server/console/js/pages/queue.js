@@ -13,19 +13,23 @@ import {
   Facts,
   Header,
   Loaded,
+  MissingNodes,
   muted,
   nameLink,
+  ReadProblem,
   Stats,
   Table,
   Tabs,
 } from "../components.js";
-import { ago, bytes, compact, duration, list, number, plural, rate, sum } from "../format.js";
+import { ago, bytes, compact, duration, number, plural, rate, sum } from "../format.js";
 import { html } from "../preact.js";
+import { loadPreview } from "../preview.js";
 import { link } from "../router.js";
+import { ChangeSettings, PauseQueue, ResumeQueue } from "../settings.js";
 import { DeadLetters } from "./dead_letters.js";
 import { History, HistorySettings, historyText } from "./history.js";
 import { Keys } from "./keys.js";
-import { Limits, limitBadges } from "./limits.js";
+import { ChangeLimits, isLimited, Limits, limitBadges } from "./limits.js";
 import { Messages } from "./messages.js";
 import { waitingCount, withRates } from "./queues.js";
 import { Workers } from "./workers.js";
@@ -57,9 +61,9 @@ function consumerState({ working, waiting }) {
   return badge(waiting ? "Waiting" : "Idle");
 }
 
-/** Returns the samples that the nodes have kept. The page also works without them. */
+/** Returns the samples that the nodes have kept. */
 async function loadHistory(route) {
-  const { samples } = await queues.get(`${route}/history`).catch(() => ({ samples: [] }));
+  const { samples } = await queues.get(`${route}/history`);
   const [now, history] = [Date.now(), []];
   // A sample from just before the first live one would give a meaningless rate.
   for (const one of samples.filter(({ ago_ms }) => ago_ms >= 1000)) {
@@ -83,13 +87,19 @@ export function Queue({ name, parameters }) {
   const allows = useScope();
   async function load(previous) {
     const isRecent = previous?.stats.at > Date.now() - GAP_MS;
-    const earlier = isRecent ? previous.history : await loadHistory(route);
+    let earlier = isRecent ? previous.history : [];
+    let historyError;
+    try {
+      if (!isRecent || previous.historyError) earlier = await loadHistory(route);
+    } catch (error) {
+      historyError = error; // The page also works without the earlier samples.
+    }
     const parts = ["", "/stats", "/consumers"].map((part) => queues.get(route + part));
     const [settings, counts, consumers] = await Promise.all(parts);
     const stats = withRates(counts, earlier.at(-1));
     const history = [...earlier, stats].filter((one) => one.at > stats.at - HISTORY_MS);
     const dead = await countDead(name, settings, stats, allows);
-    return { name, route, settings, stats, consumers, history, dead };
+    return { name, route, settings, stats, consumers, history, historyError, dead };
   }
   const poll = usePoll(load, [name]);
   const settings = poll.data?.settings;
@@ -119,7 +129,7 @@ export function Queue({ name, parameters }) {
   };
   return html`
     <${Header} title=${name} parent=${["queues", "Queues"]} badges=${badges}>
-      ${poll.data && !poll.error && html`<${Actions} ...${poll.data} />`}
+      ${poll.data && html`<${Actions} ...${poll.data} />`}
     <//>
     <${Loaded} poll=${poll}>${page}<//>`;
 }
@@ -141,24 +151,29 @@ function figures({ stats, consumers, settings: { dead_letter_queue: target }, de
       number(stats.leased),
       `${stats.leased ? "or prefetched; " : ""}${plural(consumers.total, "consumer")}`,
     ],
-    ["Dead letters", number(dead), whereDead, dead ? "bad" : ""],
+    [
+      "Dead letters",
+      number(dead),
+      dead === null ? `${target} could not be read` : whereDead,
+      dead ? "bad" : "",
+    ],
     ["Oldest message", duration(stats.oldest_age_ms), `${bytes(stats.bytes)} stored`],
   ];
 }
 
 function Actions({ name, route, settings, stats }) {
   const paused = settings.paused || stats.pause_left_ms > 0;
-  async function send({ body }) {
+  async function send({ body }, { id, queues }) {
     JSON.parse(body); // The text itself is sent, so that large numbers keep their digits.
-    return `Sent message ${(await queues.post(`${route}/messages`, `{"body":${body}}`)).id}`;
+    const sent = await queues.post(`${route}/messages`, `{"body":${body},"dedup_id":"${id}"}`);
+    return sent.duplicate
+      ? `Sent nothing new, because your first attempt was stored as message ${sent.id}`
+      : `Sent message ${sent.id}`;
   }
-  async function toggle() {
-    if (stats.pause_left_ms > 0) await queues.post(`${route}/resume`);
-    if (settings.paused === paused) await queues.patch(route, { paused: !paused });
-    return `${paused ? "Resumed" : "Paused"} ${name}`;
+  async function purge(_, { queues, data: { cutoff } }) {
+    const { count } = await queues.post(`${route}/purge`, { cutoff });
+    return `Deleted ${plural(count, "message")}`;
   }
-  const purge = async () =>
-    `Deleted ${plural((await queues.post(`${route}/purge`)).count, "message")}`;
   const sendDialog = {
     title: `Send a message to ${name}`,
     fields: field("Body, as JSON", "body", {
@@ -167,21 +182,9 @@ function Actions({ name, route, settings, stats }) {
       placeholder: '{"order": 17}',
     }),
   };
-  const pauseDialog = {
-    title: `Pause ${name}?`,
-    text: "Consumers get no messages until you resume the queue. Producers can still send.",
-  };
-  const waiting = plural(waitingCount(stats), "message");
-  const purgeDialog = {
-    title: `Purge ${name}?`,
-    text: `This permanently deletes all waiting messages (now ${waiting}). Running or prefetched ones and dead letters stay.`,
-  };
-  const stored = waitingCount(stats) + stats.leased;
-  const deleteDialog = {
-    title: `Delete ${name}?`,
-    text: `This permanently deletes the queue, its settings, ${stats.history ? "its history, " : ""}${plural(stored, "message")} and ${plural(stats.dead, "dead letter")}.`,
-  };
-  async function remove() {
+  const purgeDialog = { title: `Purge ${name}?`, load: () => loadPreview(name, "purge") };
+  const deleteDialog = { title: `Delete ${name}?`, load: () => loadPreview(name, "delete") };
+  async function remove(_, { queues }) {
     await queues.delete(route);
     window.location.hash = link("queues");
     return `Deleted ${name}`;
@@ -189,13 +192,12 @@ function Actions({ name, route, settings, stats }) {
   const manage = ["queue.manage", name];
   return html`
     <${Action} label="Send" scope=${["queue.send", name]} confirm=${sendDialog} run=${send} />
-    <${Action} label=${paused ? "Resume" : "Pause"} scope=${manage}
-      confirm=${!paused && pauseDialog} run=${toggle} />
+    <${paused ? ResumeQueue : PauseQueue} queue=${name} />
     <${Action} label="Purge" scope=${manage} tone="danger" confirm=${purgeDialog} run=${purge} />
     <${Action} label="Delete queue" scope=${manage} tone="danger" confirm=${deleteDialog} run=${remove} />`;
 }
 
-function Summary({ queue: { name, route, settings, stats, consumers, history } }) {
+function Summary({ queue: { name, route, settings, stats, consumers, history, historyError } }) {
   const allows = useScope();
   // A node does not notice that a lease has ended before its timeout, as after a deletion.
   const rows = consumers.items.map((one) => (stats.leased ? one : { ...one, working: false }));
@@ -225,25 +227,28 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
     ["History", historyText(settings)],
     ["Expires when unused for", settings.expires_ms && duration(settings.expires_ms)],
   ];
-  async function makeFair() {
-    const changed = await queues.patch(route, { fair: true });
-    if (!changed.fair) throw new Error("This setting is managed elsewhere: change it there");
-    return `${name} is fair now`;
-  }
-  const fairDialog = {
-    title: `Make ${name} fair?`,
-    text: "Its keys then share the workers equally, also for the waiting messages, and each key can be paused or limited.",
-  };
-  const fair = html`<${Action} label="Make fair" scope=${["queue.manage", name]} confirm=${fairDialog} run=${makeFair} />`;
+  const fairText =
+    "Its keys then share the workers equally, also for the waiting messages, and each key can be paused or limited.";
+  const settingsActions = html`
+    <${HistorySettings} queue=${{ name, settings }} />
+    ${!isLimited(settings) && html`<${ChangeLimits} queue=${name} label="Set limits" />`}
+    ${
+      !settings.fair &&
+      html`<${ChangeSettings} queue=${name} label="Make fair" title="Make ${name} fair?"
+        names=${() => ["fair"]} dialog=${() => ({ text: fairText })} changes=${() => ({ fair: true })}
+        done=${() => `${name} is fair now`} />`
+    }`;
   return html`
+    <${ReadProblem} poll=${{ error: historyError }} title="The charts' earlier samples could not be read" />
     <div class="columns">
       ${chart("Depth", compact, { ready: "ready", delayed: "delayed", running: "leased", dead: "dead" })}
       ${chart("Rates", rate, { sent: "sentRate", acked: "ackRate" })}
     </div>
     <${Limits} settings=${settings} stats=${stats} />
     ${settings.fair && allows("queue.peek", name) && html`<${Keys} name=${name} route=${route} />`}
-    <${Card} title="Consumers" note=${missing.length > 0 && `Without those of ${list(missing)}`}>
-      <${Table} columns=${CONSUMERS} rows=${rows} empty=${noConsumer} />
+    <${Card} title="Consumers">
+      <${MissingNodes} ids=${missing} />
+      <${Table} columns=${CONSUMERS} rows=${rows} empty=${!missing.length && noConsumer} />
     <//>
-    <${Card} title="Settings" actions=${[html`<${HistorySettings} queue=${{ name, route, settings }} />`, !settings.fair && fair]}><${Facts} items=${facts} /><//>`;
+    <${Card} title="Settings" actions=${settingsActions}><${Facts} items=${facts} /><//>`;
 }

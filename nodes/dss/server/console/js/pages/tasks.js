@@ -3,12 +3,21 @@
 import { events, queues } from "../api.js";
 import { useScope } from "../cluster.js";
 import { Card, Empty, Header, nameLink, Search, Select } from "../components.js";
-import { list, number, plural, sentence, shorten } from "../format.js";
+import { clock, list, number, plural, sentence, shorten } from "../format.js";
 import { html, useEffect, useRef, useState } from "../preact.js";
 import { statusOf } from "../tasks/operations.js";
 import { BODY_BYTES_MAX, searchField } from "../tasks/paging.js";
-import { ENDINGS, fromDeadLetter, fromMessage, isUnfinished, stateOptions } from "../tasks/rows.js";
+import {
+  ENDINGS,
+  fromDeadLetter,
+  fromMessage,
+  isDeadLetter,
+  isUnfinished,
+  messageKey,
+  stateOptions,
+} from "../tasks/rows.js";
 import { historySource, messageSource, Scan, searchFor, searchQuery } from "../tasks/scan.js";
+import { useStatuses } from "../tasks/statuses.js";
 import { TaskTable } from "../tasks/table.js";
 
 /** The limits of a search, and of each continuation. */
@@ -16,6 +25,7 @@ const ROUND = { rowsMax: 100, requestsMax: 200, pageSize: 25 };
 const ROWS_MAX = 1000;
 const QUEUES_PER_REQUEST = 1000;
 const NAMED_MAX = 3;
+const DEPARTED_MAX = 100;
 /** The form of a message's id, and of the task ids that DSS, Celery and Dramatiq generate. */
 const ID_FORM = /^(\d+-\d+|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12})$/;
 const STATE_OPTIONS = [["", "All states"], ...stateOptions(["waiting", "running", ...ENDINGS])];
@@ -81,7 +91,7 @@ function useSearch({ prefix, ...query }) {
         show({ names, denied, scan, ...(!keepsRows && { rows: scan.rows }) });
       onProgress();
       await scan.run({ ...ROUND, signal: own.signal, onProgress });
-      show({ isRunning: false, rows: scan.rows });
+      show({ isRunning: false, rows: scan.rows, endedAt: Date.now() });
     } catch (error) {
       show({ isRunning: false, error });
     }
@@ -109,7 +119,8 @@ function some(texts) {
 }
 
 /** Says how far the search is, and what it has not covered. */
-function Coverage({ isRunning, error, scan, names, denied, rows = [], stop, extend, repeat }) {
+function Coverage({ isRunning, error, scan, names, denied, rows = [], endedAt, ...controls }) {
+  const { stop, extend, repeat } = controls;
   const button = (label, onClick) =>
     html`<button type="button" onClick=${onClick}>${label}</button>`;
   const line = (tone, text, action) =>
@@ -126,7 +137,11 @@ function Coverage({ isRunning, error, scan, names, denied, rows = [], stop, exte
   const found = `${number(rows.length)} found`;
   const others = denied ? ` This token may not read ${plural(denied, "other queue")}.` : "";
   if (scan.isComplete)
-    return line("", `${found} in ${all}.${others}`, button("Search again", repeat));
+    return line(
+      "",
+      `${found} in ${all}.${others} Searched at ${clock(endedAt)}.`,
+      button("Search again", repeat),
+    );
   const failed = scan.failed.map(({ source }) =>
     [source.what, source.queue].filter(Boolean).join(" of "),
   );
@@ -145,11 +160,40 @@ function Coverage({ isRunning, error, scan, names, denied, rows = [], stop, exte
   );
 }
 
+/**
+ * Returns the rows of a search with their current states. A search is not polled, so its unfinished
+ * tasks are. After an action, a row that the search no longer finds stays, and shows how it ends.
+ */
+function useCurrentRows(found, isSearching) {
+  const shown = useRef({ found, departed: [], generation: 0 });
+  if (found !== shown.current.found) {
+    const { found: earlier = [], departed, generation } = shown.current;
+    const keys = new Set(found?.map(messageKey));
+    const live = earlier.filter((row) => isUnfinished(row) || isDeadLetter(row));
+    const left = [...live, ...departed].filter((row) => !keys.has(messageKey(row)));
+    shown.current = { found, departed: left.slice(0, DEPARTED_MAX), generation: generation + 1 };
+  }
+  const { departed, generation } = shown.current;
+  const followed = [...departed, ...(found ?? []).filter(isUnfinished)];
+  const statusFor = useStatuses(followed, { generation, isPaused: isSearching });
+  function current(row, fallback) {
+    const { queue, id, task, key, message } = row;
+    const status = statusFor(row) ?? fallback;
+    return status ? { queue, id, task, key, message, ...status } : row;
+  }
+  return [
+    ...departed.map((row) => current(row, { state: "unknown" })),
+    ...(found ?? []).map((row) => current(row)),
+  ];
+}
+
 function Results({ openId, ...parameters }) {
   const search = useSearch(parameters);
-  const { rows = [], isRunning, scan, sourcesFor } = search;
+  const { isRunning, scan, sourcesFor } = search;
+  const rows = useCurrentRows(search.rows, isRunning);
   const empty =
     !isRunning &&
+    !search.error &&
     scan?.isComplete &&
     html`<${Empty} title="No task matches">
       A task that has ended is found only by its id, unless it is a dead letter or its queue keeps a
