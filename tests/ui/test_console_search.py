@@ -9,6 +9,7 @@ from dss.client.sync import Worker, report_progress
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.ui
+SEARCH_TABS = ("messages", "dead", "history")
 
 
 def call(name, *args):
@@ -81,6 +82,20 @@ def test_search__matches_words_errors_and_both_ids(console, client, new_queue):
         expect(ids).to_have_text([found])
     search.fill("zerodivisionerror")
     expect(page.locator("td.state .badge")).to_have_text(["Failed"])
+
+
+def test_search__finds_the_end_of_long_arguments_and_says_what_it_cannot_read(console, new_queue):
+    queue = new_queue("long/jobs", history=600)
+    ended = queue.send(call("import", "x" * 5_000, "order-4711"))
+    queue.ack(*queue.receive())
+    waiting = queue.send(call("import", "x" * 5_000, "order-4711"))
+    console.open("tasks")
+    for query in ("search=order-4711", "search=der-47&substring=true"):
+        page = console.open(f"tasks?prefix=long/&{query}", None)
+        expect(page.locator("button.expand")).to_have_text([waiting, ended])
+    for place in ("tasks?prefix=long/", *(f"queues/long%2Fjobs?tab={tab}" for tab in SEARCH_TABS)):
+        page = console.open(f"{place}&search=absent", None)
+        expect(page.locator(".empty")).to_contain_text("Arguments that are not JSON")
 
 
 def test_cancel_all__takes_a_name_or_the_filter_and_makes_one_request(

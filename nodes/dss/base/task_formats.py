@@ -38,7 +38,7 @@ then drops only other sends of the same row. From feature level 8, that is a rep
 LARGE_VALUE_START: Final = b"\0dss-large "
 """Begins a reference to data in the cache, such as the stub of a large Celery message."""
 TASK_TEXT_CHARS_MAX: Final = 1_024
-"""A listing shows and searches this much of a task's name, id, `args` and `kwargs`. Celery cuts its
+"""A listing shows this much of a task's name, id, `args` and `kwargs`. Celery cuts its
 own description of the arguments at the same length.
 """
 CANCELLED_REASON: Final = "it was cancelled"

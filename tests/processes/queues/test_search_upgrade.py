@@ -1,4 +1,4 @@
-"""A search beside nodes of the last release, which match only substrings."""
+"""A search beside nodes of the last release, which match only substrings of short texts."""
 
 import json
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
-def test_search_for_words__is_exact_or_refused(released, tmp_path, capsys, replicas):
+def test_search__is_exact_or_refused(released, tmp_path, capsys, replicas):
     nodes = NodeProcesses(tmp_path / "data", (1, 3, 0), {"REPLICATION_FACTOR": str(replicas)})
     nodes.env_of("queue-1")["PYTHONPATH"] = str(released)
     try:
@@ -32,11 +32,12 @@ def test_search_for_words__is_exact_or_refused(released, tmp_path, capsys, repli
         assert all(result["ok"] for result in sent)
 
         search = ("queue", "peek", "jobs", "--max", "100", "--search", "42")
-        assert dss(new, *search, "--substring") == [42] * 30 + [142] * 30
         assert "upgrade the nodes" in dss(old, *search)
         if replicas == 1:
             assert "runs an older release" in dss(new, *search)
+            assert "runs an older release" in dss(new, *search, "--substring")
         else:  # The new node reads its own replicas.
             nodes.until(lambda: dss(new, *search) == [42] * 30, "the replicas have all messages")
+            assert dss(new, *search, "--substring") == [42] * 30 + [142] * 30
     finally:
         nodes.stop()

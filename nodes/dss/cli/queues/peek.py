@@ -15,6 +15,10 @@ SEARCH_REQUESTS_MAX: Final = 10
 """How many requests a search makes before it stops. Each one reads thousands of messages."""
 _BODY_CHARS: Final = 60
 """The maximum length of a message body in a table. --json prints the whole body."""
+_NOT_SEARCHED: Final = (
+    "arguments that are not JSON, or belong to a large Celery message, are searched only as far as "
+    "they are listed"
+)
 _RETRY_CAUSES: Final = {"nacked": "no reason given", "expired": "its lease expired"}
 
 Item = dict[str, Any]
@@ -59,8 +63,12 @@ def explain_search(args: argparse.Namespace, page: dict[str, Any]) -> None:
     if page.get("next"):
         advice = f"the search stopped before the end. To continue, add: --cursor {page['next']}"
         print(escape_controls(advice), file=sys.stderr)
-    elif args.search and not (page["items"] or args.substring or args.json):
-        print("only whole words match. To find a part of one, add: --substring", file=sys.stderr)
+    elif args.search and not (page["items"] or args.json):
+        print(_NOT_SEARCHED, file=sys.stderr)
+        if not args.substring:
+            print(
+                "only whole words match. To find a part of one, add: --substring", file=sys.stderr
+            )
 
 
 def read_page(

@@ -313,7 +313,8 @@ class Queue:
             state: return only messages that are "ready", "leased", "delayed" or "behind".
             key: return only messages with this key.
             search: words that the task's name, arguments, key or error must all have, or a whole
-                id.
+                id. Arguments that are not JSON, or belong to a large Celery message, are searched
+                only as far as they are listed.
             substring: find `search` also inside words and ids.
         """
         args = given(limit=limit, newest=newest, state=state, key=key)

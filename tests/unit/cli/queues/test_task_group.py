@@ -386,6 +386,8 @@ def test_search__matches_words_unless_substring_is_given(with_jobs):
             assert await found(*listing, "--search", "42") == ["[42]"]
             assert len(await found(*listing, "--search", "42", "--substring")) == 2
             assert "add: --substring" in (await jobs.dss(*listing, "--search", "4"))[2]
+            _, _, err = await jobs.dss(*listing, "--search", "absent", "--substring")
+            assert ("that are not JSON" in err, "add: --substring" in err) == (True, False)
             assert (await jobs.dss(*listing, "--substring"))[0] == 2
             for order in (7, 8) if listing == ("queue", "peek") else ():
                 await jobs.finish("reject", reason=f"no card {order}")

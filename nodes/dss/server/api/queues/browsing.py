@@ -413,7 +413,9 @@ def _render_message(message: PeekedItem, render_body: BodyRenderer) -> dict[str,
 
 SEARCH_QUERY: Final = {
     "search": "Only the messages that have all of these words in their task's name, arguments, key "
-    "or error, or this id. Case is ignored. A search is incomplete until `next` is null",
+    "or error, or this id. Case is ignored. Arguments that are not JSON, or belong to a large "
+    "Celery message, are searched only as far as they are listed. A search is incomplete until "
+    "`next` is null",
     "substring": "`true` to find `search` also inside words and ids, but not in errors; default "
     "`false`",
 }

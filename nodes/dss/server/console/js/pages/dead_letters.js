@@ -7,7 +7,7 @@ import { number, plural, shorten } from "../format.js";
 import { html } from "../preact.js";
 import { link } from "../router.js";
 import { BODY_BYTES_MAX, pageFooter, searchField, usePage } from "../tasks/paging.js";
-import { deadSource, searchFor, searchQuery } from "../tasks/scan.js";
+import { deadSource, NOT_SEARCHED, searchFor, searchQuery } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 
 const CAUSES = {
@@ -81,7 +81,7 @@ export function DeadLetters({ queue, parameters }) {
   const hint = hasOthers
     ? "Select a reason above to list the dead letters from other queues."
     : "A message becomes a dead letter when it is rejected or has used up its delivery attempts.";
-  const empty = html`<${Empty} title=${isFiltered || search ? nothing : none}>${hint}<//>`;
+  const empty = html`<${Empty} title=${isFiltered || search ? nothing : none}>${search ? NOT_SEARCHED : hint}<//>`;
   const page = (found) => html`
     <${TaskTable} rows=${found.rows} columns=${letterColumns} empty=${empty}
       sourcesFor=${sourcesFor} isFiltered=${isFiltered || search} />

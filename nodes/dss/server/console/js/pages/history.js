@@ -8,7 +8,7 @@ import { html, useEffect, useRef, useState } from "../preact.js";
 import { link, setParameters } from "../router.js";
 import { pageFooter, searchField, usePage } from "../tasks/paging.js";
 import { ENDINGS, stateOptions } from "../tasks/rows.js";
-import { historySource, searchQuery } from "../tasks/scan.js";
+import { historySource, NOT_SEARCHED, searchQuery } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 
 const HOUR_MS = 3600000;
@@ -99,7 +99,7 @@ export function History({ queue, parameters }) {
   const isOn = !!queue.settings.history_ms;
   const page = (found) => {
     const nothing = found.next ? "No match so far" : "No ended task matches";
-    const empty = html`<${Empty} title=${isFiltered ? nothing : "No ended tasks"} />`;
+    const empty = html`<${Empty} title=${isFiltered ? nothing : "No ended tasks"}>${query.search && NOT_SEARCHED}<//>`;
     return html`<${TaskTable} rows=${found.rows} columns=${COLUMNS} empty=${empty}
         sourcesFor=${sourcesFor} isFiltered=${isFiltered} />
       ${pageFooter(found, cursor)}`;

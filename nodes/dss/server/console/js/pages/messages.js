@@ -5,7 +5,7 @@ import { ago, number } from "../format.js";
 import { html } from "../preact.js";
 import { CancelMany } from "../tasks/cancel_many.js";
 import { BODY_BYTES_MAX, pageFooter, searchField, usePage } from "../tasks/paging.js";
-import { messageSource, searchFor, searchQuery } from "../tasks/scan.js";
+import { messageSource, NOT_SEARCHED, searchFor, searchQuery } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 import { KeyCard } from "./keys.js";
 
@@ -40,7 +40,7 @@ export function Messages({ queue, parameters }) {
     <${CancelMany} queue=${queue.name} filter=${filter} label="Cancel ${isFiltered ? "matching" : "all"}" />`;
   const page = (found) => {
     const nothing = found.isStopped ? "No match so far" : "No message matches";
-    const empty = html`<${Empty} title=${search ? nothing : "No messages"} />`;
+    const empty = html`<${Empty} title=${search ? nothing : "No messages"}>${search && NOT_SEARCHED}<//>`;
     return html`<${TaskTable} rows=${found.rows} columns=${COLUMNS} empty=${empty}
         sourcesFor=${sourcesFor} isFiltered=${isFiltered} />
       ${pageFooter(found, cursor)}`;

@@ -8,7 +8,14 @@ import { html, useEffect, useRef, useState } from "../preact.js";
 import { statusOf } from "../tasks/operations.js";
 import { BODY_BYTES_MAX, searchField } from "../tasks/paging.js";
 import { ENDINGS, fromDeadLetter, fromMessage, isUnfinished, stateOptions } from "../tasks/rows.js";
-import { historySource, messageSource, Scan, searchFor, searchQuery } from "../tasks/scan.js";
+import {
+  historySource,
+  messageSource,
+  NOT_SEARCHED,
+  Scan,
+  searchFor,
+  searchQuery,
+} from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 
 /** The limits of a search, and of each continuation. */
@@ -153,7 +160,7 @@ function Results({ openId, ...parameters }) {
     scan?.isComplete &&
     html`<${Empty} title="No task matches">
       A task that has ended is found only by its id, unless it is a dead letter or its queue keeps a
-      history.
+      history. ${parameters.search && NOT_SEARCHED}
     <//>`;
   return html`<${Coverage} ...${search} />
     <${TaskTable} rows=${rows} columns=${COLUMNS} empty=${empty} sourcesFor=${sourcesFor}

@@ -6,6 +6,9 @@ import { fromDeadLetter, fromHistory, fromMessage, fromRunning, rowKey } from ".
 const CONCURRENCY = 3;
 /** The nodes refuse a longer search text. */
 const SEARCH_CHARS_MAX = 256;
+/** Shown when a search has found nothing. */
+export const NOT_SEARCHED =
+  "Arguments that are not JSON, or belong to a large Celery message, are searched only as far as they are listed.";
 
 /** A source is `{queue, what, load}`. `load(cursor, limit)` returns `{rows, next}`. */
 function source(queue, what, route, convert, query) {

@@ -17,6 +17,7 @@ from dss.server.services.queues.task_views import TaskView
 
 COMPRESSED: Final = b'"compression": "'
 """Marks a Celery message whose body cannot be searched without decompressing it."""
+_MALFORMED: Final = (ValueError, msgspec.DecodeError, RecursionError, zlib.error)
 _CELERY_CUT_CHARS: Final = 1_000
 """Celery cuts its description of the arguments at about this length."""
 _CELERY_OMISSION: Final = re.compile(r"[\[({]\.\.\.,?[\])}]")
@@ -33,14 +34,14 @@ class _CeleryCall(_Call, array_like=True):
 
 
 def has_substring(item: PeekedItem, text: str) -> bool:
-    """Return True if the casefolded `text` is the item's id, or is in its key, task or body.
-
-    Nodes of 0.4.0 apply the same rule to their partitions, so it cannot change.
-    """
-    texts = (
-        item.task.texts if item.task else [item.body[:TASK_TEXT_CHARS_MAX].decode(errors="ignore")]
-    )
-    return text == item.id or any(text in one.casefold() for one in (*texts, item.key or ""))
+    """Return True if `text` is the item's id, or is anywhere in its key, task or body."""
+    if item.task is None:
+        texts = [item.body.decode(errors="ignore")]
+    else:
+        texts = item.task.texts
+        texts += map(_as_listed, _whole_arguments(item.task, item.body).values())
+    text = folded(text)
+    return text == item.id or any(text in folded(one) for one in (*texts, item.key or ""))
 
 
 def may_have_words(item: PeekedItem, words: Words) -> bool:
@@ -76,15 +77,28 @@ def _error_of(item: PeekedItem) -> str:
 
 def _arguments(task: TaskView, body: bytes) -> list[str]:
     """Return the arguments as they are shown, or from the body where a listing shortens them."""
-    texts = [task.args or "", task.kwargs or ""]
-    shortened = [_is_shortened(task, text) for text in texts]
-    if any(shortened):
-        with suppress(ValueError, msgspec.DecodeError, RecursionError, zlib.error):
+    texts = {"args": task.args or "", "kwargs": task.kwargs or ""}
+    for field, whole in _whole_arguments(task, body).items():
+        texts[field] = str(whole, errors="replace")
+    return list(texts.values())
+
+
+def _whole_arguments(task: TaskView, body: bytes) -> dict[str, Raw]:
+    """Return the JSON of `args` and `kwargs`, each only if a listing shortens it."""
+    listed = {"args": task.args or "", "kwargs": task.kwargs or ""}
+    if fields := [field for field, text in listed.items() if _is_shortened(task, text)]:
+        with suppress(*_MALFORMED):
             call = _call_in(task, body)
-            for position, whole in enumerate((call.args, call.kwargs)):
-                if shortened[position]:
-                    texts[position] = str(whole, errors="replace")
-    return texts
+            return {field: getattr(call, field) for field in fields}
+    return {}
+
+
+def _as_listed(value: Raw) -> str:
+    """Return JSON with the spaces and escapes of a listing, because producers differ in both."""
+    with suppress(*_MALFORMED):
+        text = msgspec.json.encode(msgspec.json.decode(value))
+        return msgspec.json.format(text, indent=0).decode()
+    return str(value, errors="replace")
 
 
 def _is_shortened(task: TaskView, text: str) -> bool:

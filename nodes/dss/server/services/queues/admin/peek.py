@@ -118,9 +118,9 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
 
 
 SEARCH: Final = Method[PeekRequest, dict[int, Page]]("queue.search")
-SEARCH_WORDS: Final = Method[PeekRequest, dict[int, Page]]("queue.search_words")
-"""A node of 0.4.0 refuses this method. With SEARCH, it would ignore `by_words`, and respond with
-other matches.
+SEARCH_TEXT: Final = Method[PeekRequest, dict[int, Page]]("queue.search_text")
+"""A node of 0.4.0 refuses this method. With SEARCH, it would ignore `by_words`, and miss what comes
+after the first 1,024 characters.
 """
 
 
@@ -192,7 +192,7 @@ class Peeker:
         self._partitions = partitions
 
     def start(self) -> None:
-        for method in (SEARCH, SEARCH_WORDS):
+        for method in (SEARCH, SEARCH_TEXT):
             method.serve(self._transport, lambda _, request: self._read_led(request))
 
     async def peek(
@@ -242,7 +242,7 @@ class Peeker:
 
     async def _pages(self, entry: QueueEntry, request: PeekRequest) -> dict[int, Page]:
         partitions = self._partitions
-        method = SEARCH_WORDS if request.by_words and request.text else SEARCH
+        method = SEARCH_TEXT if request.text else SEARCH
         responses, _ = await method.call_each(self._transport, partitions.leaders(), request)
         pages = {partition: page for part in responses.values() for partition, page in part.items()}
         pages |= await self._read_local(request, partitions.to_read(pages))
@@ -404,7 +404,7 @@ async def _selected(request: PeekRequest, item: PeekedItem) -> PeekedItem | None
     if words is not None:
         has_text = await has_words(item, words)
     else:
-        has_text = not request.text or has_substring(item, request.text.casefold())
+        has_text = not request.text or has_substring(item, request.text)
     return item if has_text and _is_selected_task(item, request.tasks) else None
 
 

@@ -141,6 +141,7 @@ def test_search__reads_arguments_that_a_listing_shortens(message, padding):
 def test_search__does_not_find_what_celery_was_told_to_hide():
     item = celery_with({"argsrepr": "(<hidden>,)"}, ["secret"], {"long": "x " * 2_000})
     assert (finds("hidden", item), finds("secret", item)) == (True, False)
+    assert not has_substring(with_task(item), "secret")
 
 
 @pytest.mark.parametrize("message", [*TASKS, plain])
@@ -156,6 +157,21 @@ def test_substring__also_matches_inside_words_and_ids():
     item = with_task(celery(142))
     assert all(has_substring(item, text) for text in ("14", "voice", "e29b-42", "3-42"))
     assert not has_substring(item, "3-4")
+
+
+@pytest.mark.parametrize("message", [*TASKS, plain])
+@pytest.mark.parametrize("length", [1_100, 200_000])
+def test_value_at_the_end_of_a_long_text__is_found_by_both_kinds_of_search(message, length):
+    item = with_task(message({"note": "x" * length + " needle", "order": 142}))
+    assert finds("needle 142", item)
+    assert all(has_substring(item, text) for text in ("x need", 'order": 14'))
+    assert not has_substring(item, "callbacks")
+
+
+@pytest.mark.parametrize("message", TASKS)
+def test_substring__reads_long_arguments_as_a_listing_would_show_them(message):
+    item = with_task(message("x" * 2_000, last=["x" * 2_000, {"name": "Müller"}]))
+    assert has_substring(item, '", {"name": "MÜL')
 
 
 @pytest.mark.parametrize(
