@@ -1,23 +1,25 @@
-"""Measure what a history costs a `Worker` and a queue node, and how status lookups scale."""
+"""Measure what a history costs a `Worker` and a queue node, and how lookups and searches scale."""
 
 import argparse
 import asyncio
+import json
 import os
 import random
 import sys
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from statistics import median
 from time import perf_counter
 from unittest.mock import patch
+from urllib.parse import quote
 
 import uvloop
 from rich.console import Console
 
 from benchmarks import cli, goals, report
-from benchmarks.cluster import Cluster
+from benchmarks.cluster import Cluster, Http
 from benchmarks.goals import Goal
 from benchmarks.processes import peak_rss_mib
 from benchmarks.task_worker import TASK
@@ -30,6 +32,7 @@ BATCH = 100
 IN_FLIGHT = 8
 HISTORY_S = 86_400
 LOOKUPS = 500
+SEARCHED_TASKS = 100_000
 NODE_MIB = 512
 """The memory limit of a queue node in the Compose file and on Kubernetes."""
 
@@ -143,12 +146,49 @@ async def scale_goals(count: int) -> list[Goal]:
     return [*found, Goal("peak memory of a queue node", peak_mib, NODE_MIB, "MiB", at_most=True)]
 
 
+async def search_s(http: Http, cluster: Cluster) -> float:
+    """Return how long it takes to search a whole history for a text that no task has."""
+    url = f"{cluster.urls('queue')[0]}/v1/queues/tasks/tasks/history?search=absent"
+    started = perf_counter()
+    page = json.loads(await http.get(url))
+    while page["next"]:
+        page = json.loads(await http.get(f"{url}&cursor={quote(page['next'])}"))
+    return perf_counter() - started
+
+
+async def search_goals(arguments: argparse.Namespace) -> list[Goal]:
+    checkouts = [None, arguments.baseline.resolve()] if arguments.baseline else [None]
+    async with AsyncExitStack() as stack:
+        http = Http()
+        stack.push_async_callback(http.close)
+        clusters = []
+        for checkout in checkouts:
+            cluster = await stack.enter_async_context(cluster_of(checkout))
+            async with connect(cluster.endpoints()) as client:
+                queue = client.queue("tasks")
+                await queue.create(history=HISTORY_S, max_length=SEARCHED_TASKS)
+                await fill(queue, SEARCHED_TASKS)
+                await work(cluster, queue.name, SEARCHED_TASKS)
+            clusters.append(cluster)
+        rounds = []
+        for _ in range(arguments.rounds):
+            rounds.append([await search_s(http, cluster) for cluster in clusters])
+            console.print("search:", ", baseline ".join(f"{took:.2f} s" for took in rounds[-1]))
+    if not arguments.baseline:
+        return []
+    ratio = median(took_s / baseline_s for took_s, baseline_s in rounds)
+    title = f"search of {SEARCHED_TASKS:,} ended tasks: time / baseline"
+    return [Goal(title, ratio, 0.03, "x", at_most=True, floor=0.15)]
+
+
 async def run(arguments: argparse.Namespace) -> None:
     load_before, found = report.warn_if_busy(console), []
     if "throughput" in arguments.only:
         found += await throughput_goals(arguments)
     if "scale" in arguments.only:
         found += await scale_goals(arguments.tasks)
+    if "search" in arguments.only:
+        found += await search_goals(arguments)
     goals.show(console, [], found)
     settings = {
         "seconds": arguments.seconds,
@@ -162,14 +202,14 @@ def main() -> None:
     parser = cli.new_parser(
         "benchmarks.task_history", __doc__, seconds=4.0, rounds=9, output=RESULTS
     )
-    cli.add_choices(parser, "--only", ("throughput", "scale"), "parts to run")
+    cli.add_choices(parser, "--only", ("throughput", "scale", "search"), "parts to run")
     parser.add_argument(
         "--tasks", type=cli.positive(int), default=1_000_000, help="the tasks of the large queue"
     )
     parser.add_argument(
         "--baseline",
         type=cli.checkout,
-        help="a checkout of another commit, to compare workers with",
+        help="a checkout of another commit, to compare workers and searches with",
     )
     uvloop.run(run(parser.parse_args()))
 

@@ -155,10 +155,11 @@ class Block:
         values.append(_STATE_OF_CODE[self.states[position]])
         return Record(*values)
 
-    def records(self, start: int) -> Iterator[Record]:
-        """Iterate over the rows from position `start` on."""
-        columns = (column[start:] if column else repeat(0) for column in self.columns)
-        return map(Record, *columns, self.states[start:].translate(_STATE_OF_CODE), strict=False)
+    def records(self, start: int, end: int | None = None) -> Iterator[Record]:
+        """Iterate over the rows from position `start` up to `end`."""
+        columns = [column[start:end] if column else repeat(0) for column in self.columns]
+        states = self.states[start:end].translate(_STATE_OF_CODE)
+        return map(Record, *columns, states, strict=False)
 
     def position(self, sequence: int) -> int:
         """Return the position of the first row whose sequence number is at least `sequence`."""

@@ -176,6 +176,12 @@ class MessageIndex:
     def record(self, block: Block, position: int) -> Record:
         return self._completed(block.record(position))
 
+    def records_at(self, block: Block, positions: Sequence[int]) -> list[Record]:
+        """Return the rows at ascending `positions`. Adjacent rows are copied column by column."""
+        if len(positions) > 1 and positions[-1] - positions[0] < len(positions):
+            return list(map(self._completed, block.records(positions[0], positions[-1] + 1)))
+        return [self.record(block, position) for position in positions]
+
     def _completed(self, record: Record) -> Record:
         if record.failure_id:
             record.failure = self.failures[record.failure_id]

@@ -1,8 +1,10 @@
 """Searching a queue's messages or dead letters in steps of bounded effort. Nothing is changed."""
 
 import re
+from bisect import bisect_left
 from collections.abc import Container, Iterable, Sequence
 from itertools import chain, compress, islice
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -115,8 +117,9 @@ def search_step(
         positions, cost = _selected(index, block, wanted)
         effort += cost
         if positions:
-            beyond = _beyond(block, positions, after, reverse)
-            found += (index.record(block, at) for at in islice(beyond, limit - len(found)))
+            beyond = _beyond(block, positions, after, limit - len(found), reverse)
+            records = index.records_at(block, beyond)
+            found += reversed(records) if reverse else records
             if len(found) == limit:
                 return found, found[-1].sequence
     return found, None
@@ -130,7 +133,7 @@ def search_newest(
     # Below the highest position of any index, another index may have rows that were not reached.
     position = max([reached for _, reached in steps if reached is not None], default=None)
     found = [one for records, _ in steps for one in records if one.sequence >= (position or 0)]
-    found = sorted(found, key=lambda one: -one.sequence)[:limit]
+    found = sorted(found, key=attrgetter("sequence"), reverse=True)[:limit]
     return found, found[-1].sequence if len(found) == limit else position
 
 
@@ -200,10 +203,12 @@ def _narrowed(
     return [at for at in positions if column[at] in accepted], effort + UNPACK_EFFORT
 
 
-def _beyond(block: Block, positions: Sequence[int], after: int, reverse: bool) -> Iterable[int]:
-    """Return those `positions` that the search has not passed yet, in the order of the search."""
+def _beyond(
+    block: Block, positions: Sequence[int], after: int, limit: int, reverse: bool
+) -> Sequence[int]:
+    """Return the next `limit` of the ascending `positions` that the search has not passed yet."""
     if reverse:
-        end = block.position(after) if after else len(block)
-        return (position for position in reversed(positions) if position < end)
-    start = block.position(after + 1)
-    return (position for position in positions if position >= start)
+        end = bisect_left(positions, block.position(after)) if after else len(positions)
+        return positions[max(0, end - limit) : end]
+    start = bisect_left(positions, block.position(after + 1))
+    return positions[start : start + limit]

@@ -36,22 +36,12 @@ class _CeleryCall(_Call, array_like=True):
 def has_substring(item: PeekedItem, text: str) -> bool:
     """Return True if `text` is the item's id, or is anywhere in its key, task or body."""
     if item.task is None:
-        texts = [item.body.decode(errors="ignore")]
+        texts = [item.body.decode(errors="replace")]
     else:
         texts = item.task.texts
         texts += map(_as_listed, _whole_arguments(item.task, item.body).values())
     text = folded(text)
     return text == item.id or any(text in folded(one) for one in (*texts, item.key or ""))
-
-
-def may_have_words(item: PeekedItem, words: Words) -> bool:
-    """Rule out most items before their tasks are decoded."""
-    body = item.body
-    if b"\\u" in body or b"\\x" in body or COMPRESSED in body:
-        return True
-    headers = (item.headers or {}).values()
-    texts = (body.decode(errors="replace"), item.id, item.key or "", _error_of(item), *headers)
-    return words.may_be_in(folded("\n".join(texts)))
 
 
 async def has_words(item: PeekedItem, words: Words) -> bool:

@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Container, Iterable
+from collections.abc import Container, Iterable
 from heapq import merge
 from itertools import accumulate
 from typing import Final
@@ -31,8 +31,8 @@ from dss.server.services.queues.admin.matching import (
     COMPRESSED,
     has_substring,
     has_words,
-    may_have_words,
 )
+from dss.server.services.queues.admin.prefilter import Prefilter
 from dss.server.services.queues.admin.words import words_of
 from dss.server.services.queues.payloads import PayloadLoader
 from dss.server.services.queues.replicas.partitions import Partitions
@@ -47,7 +47,7 @@ STEPS_MAX: Final = 32
 """How many search steps a node spends on one request, besides one per partition. A request that
 needs more returns a cursor, even if it has found nothing yet.
 """
-SEARCH_BATCH: Final = 200
+SEARCH_BATCH: Final = 1_000
 """How many payloads a search for a text reads at once."""
 _VERBATIM: Final = re.compile(r"[\w.:-]+", re.ASCII)
 DECODE_STEP_S: Final = 0.002
@@ -294,8 +294,9 @@ class Peeker:
                 return None
             log_ms = self._partitions.log_ms(partition) if log_ms is None else log_ms
             read = budget.to_read(records[:count])
-            found = await self._items(request, partition, read, log_ms)
-            kept = budget.to_return(found[: request.limit - len(items)])
+            missing = request.limit - len(items)
+            found = await self._items(request, partition, read, log_ms, missing + 1)
+            kept = budget.to_return(found[:missing])
             items += kept
             if len(kept) < len(found):
                 return Page(items, True, kept[-1].sequence if kept else position)
@@ -308,9 +309,9 @@ class Peeker:
                 return Page(items, True, position)
 
     async def _items(
-        self, request: PeekRequest, partition: int, records: list[Record], log_ms: int
+        self, request: PeekRequest, partition: int, records: list[Record], log_ms: int, limit: int
     ) -> list[PeekedItem]:
-        """Describe the `records` that have the request's text, unless they have been deleted."""
+        """Describe up to `limit` `records` that the request selects, unless they are gone."""
         if not records:
             return []
         machine = self._partitions.machines[partition]
@@ -320,15 +321,28 @@ class Peeker:
         if request.tasks and (needle := _needle(request.tasks)):
             records = [one for one in records if _may_have(payloads.get(one.sequence), needle)]
         clock = self._partitions.unix_clock(machine)
-        items = [
-            item_of(machine, request.queue, one, payloads.get(one.sequence), log_ms, clock)
-            for one in records
-            if one.sequence in payloads or (queue and find_message(machine, queue, one.sequence))
-        ]
-        if not request.reads_payloads and request.body_bytes_max is None:
-            return items  # The serving node decodes the few that it returns.
-        selected = [await _selected(request, one) async for one in _in_steps(items)]
-        return [_shortened(one, request.body_bytes_max) for one in selected if one is not None]
+        candidates: Iterable[Record | None] = records
+        if request.text:
+            prefilter = Prefilter(request.text, partition, payloads, by_words=request.by_words)
+            candidates = prefilter.candidates(records)
+        items: list[PeekedItem] = []
+        steps = _Steps()
+        for record in candidates:
+            await steps.pause_if_due()
+            if record is None:
+                continue
+            payload = payloads.get(record.sequence)
+            if payload is None and not (queue and find_message(machine, queue, record.sequence)):
+                continue
+            item = item_of(machine, request.queue, record, payload, log_ms, clock)
+            # Otherwise the serving node decodes the few tasks that it returns.
+            if request.reads_payloads or request.body_bytes_max is not None:
+                item = with_task(item)
+            if await _has_text(item, request) and _is_selected_task(item, request.tasks):
+                items.append(_shortened(item, request.body_bytes_max))
+            if len(items) == limit:
+                break
+        return items
 
 
 class _Budget:
@@ -381,31 +395,32 @@ def _size(item: PeekedItem) -> int:
 
 async def _within_bytes(items: list[PeekedItem]) -> list[PeekedItem]:
     """Return the leading items that fit into one response, with their tasks."""
-    items = [with_task(one) async for one in _in_steps(items)]
-    return items[: _count_within(map(_size, items), RECEIVE_BYTES_MAX, at_least_one=True)]
+    steps = _Steps()
+    decoded = []
+    for item in items:
+        await steps.pause_if_due()
+        decoded.append(with_task(item))
+    return decoded[: _count_within(map(_size, decoded), RECEIVE_BYTES_MAX, at_least_one=True)]
 
 
-async def _in_steps(items: list[PeekedItem]) -> AsyncIterator[PeekedItem]:
-    """Yield the items, and let the event loop run whenever the caller has worked for a while."""
-    yield_at_s = time.perf_counter() + DECODE_STEP_S
-    for one in items:
-        yield one
-        if time.perf_counter() >= yield_at_s:
+class _Steps:
+    """Lets the event loop run whenever the caller has worked for a while."""
+
+    def __init__(self) -> None:
+        self._pause_at_s = time.perf_counter() + DECODE_STEP_S
+
+    async def pause_if_due(self) -> None:
+        if time.perf_counter() >= self._pause_at_s:
             await asyncio.sleep(0)
-            yield_at_s = time.perf_counter() + DECODE_STEP_S
+            self._pause_at_s = time.perf_counter() + DECODE_STEP_S
 
 
-async def _selected(request: PeekRequest, item: PeekedItem) -> PeekedItem | None:
-    """Return the item with its task, or None if the request does not select it."""
-    words = words_of(request.text) if request.by_words and request.text else None
-    if words is not None and not may_have_words(item, words):
-        return None
-    item = with_task(item)
-    if words is not None:
-        has_text = await has_words(item, words)
-    else:
-        has_text = not request.text or has_substring(item, request.text)
-    return item if has_text and _is_selected_task(item, request.tasks) else None
+async def _has_text(item: PeekedItem, request: PeekRequest) -> bool:
+    if not request.text:
+        return True
+    if request.by_words:
+        return await has_words(item, words_of(request.text))
+    return has_substring(item, request.text)
 
 
 def _is_selected_task(item: PeekedItem, tasks: TaskFilter | None) -> bool:

@@ -9,9 +9,12 @@ from celery.utils.saferepr import saferepr
 from msgspec.structs import replace
 
 from dss.base.task_ids import ID_HEADER, KIND_HEADER
+from dss.server.core.queues.commands import Message, encode_payloads
+from dss.server.core.queues.records import Failure, Record
 from dss.server.core.queues.reports import FailureReport
 from dss.server.services.queues.admin.items import PeekedItem, with_task
-from dss.server.services.queues.admin.matching import has_substring, has_words, may_have_words
+from dss.server.services.queues.admin.matching import has_substring, has_words
+from dss.server.services.queues.admin.prefilter import GROUP_MESSAGES, Prefilter
 from dss.server.services.queues.admin.words import words_of
 
 TASK_ID = "550e8400-e29b-4242-a716-446655440042"
@@ -70,10 +73,29 @@ def steps_of(coroutine):
         times_s.append(time.thread_time() - started_s)
 
 
+def candidates(search, items, *, by_words=True):
+    """Return the sequence numbers of the items that the prefilter keeps."""
+    records, payloads = [], {}
+    for item in items:
+        error = item.reason or item.released or (item.retried or ("", ""))[1]
+        failure = {"failure": Failure(reason=error), "failure_id": hash(error)}
+        records.append(Record(item.sequence, 0, len(item.body), **failure))
+        message = Message(item.body, item.base64, item.headers, item.key)
+        [payloads[item.sequence]] = encode_payloads([message])
+    prefilter = Prefilter(search, 3, payloads, by_words=by_words)
+    return [record.sequence for record in prefilter.candidates(records) if record is not None]
+
+
 def finds(search, item):
-    words = words_of(search)
-    is_found, _ = steps_of(has_words(with_task(item), words))
-    assert may_have_words(item, words) or not is_found, "the quick check has dropped a match"
+    is_found, _ = steps_of(has_words(with_task(item), words_of(search)))
+    assert candidates(search, [item]) or not is_found, "the prefilter has dropped a match"
+    return is_found
+
+
+def finds_part(search, item):
+    is_found = has_substring(with_task(item), search)
+    is_kept = candidates(search, [item], by_words=False)
+    assert is_kept or not is_found, "the prefilter has dropped a match"
     return is_found
 
 
@@ -115,6 +137,8 @@ def finds(search, item):
 )
 def test_search__finds_whole_values_and_words(message, search, found, others):
     assert [value for value in found + others if finds(search, message(value))] == found
+    for value in found + others:
+        finds_part(search, message(value))  # This compares the prefilter with the exact rule.
 
 
 @pytest.mark.parametrize("message", TASKS)
@@ -138,10 +162,27 @@ def test_search__reads_arguments_that_a_listing_shortens(message, padding):
     assert finds("42", plain([filler, 42]))
 
 
+@pytest.mark.parametrize("by_words", [True, False])
+@pytest.mark.parametrize("message", [worker, celery, dramatiq, plain])
+def test_prefilter__keeps_only_the_messages_that_have_the_text(message, by_words):
+    names = ["Müller", "Meier"] * (2 * GROUP_MESSAGES)
+    wanted = [0, GROUP_MESSAGES - 1, len(names) - 1]
+    for number in wanted:
+        names[number] = "Jürgen"
+    items = [replace(message(name), sequence=number) for number, name in enumerate(names)]
+    assert candidates("JÜRGEN", items, by_words=by_words) == wanted
+
+
+def test_number_that_a_listing_shows_with_an_exponent__is_found_as_it_is_shown():
+    item = stored(b'{"task": "scale", "args": [0.00001]}')
+    assert with_task(item).task.args == "[1e-05]"
+    assert (finds("1e-05", item), finds_part("1e-05", item)) == (True, True)
+
+
 def test_search__does_not_find_what_celery_was_told_to_hide():
     item = celery_with({"argsrepr": "(<hidden>,)"}, ["secret"], {"long": "x " * 2_000})
     assert (finds("hidden", item), finds("secret", item)) == (True, False)
-    assert not has_substring(with_task(item), "secret")
+    assert not finds_part("secret", item)
 
 
 @pytest.mark.parametrize("message", [*TASKS, plain])
@@ -155,8 +196,8 @@ def test_search__finds_the_error__but_not_its_traceback(message):
 
 def test_substring__also_matches_inside_words_and_ids():
     item = with_task(celery(142))
-    assert all(has_substring(item, text) for text in ("14", "voice", "e29b-42", "3-42"))
-    assert not has_substring(item, "3-4")
+    assert all(finds_part(text, item) for text in ("14", "voice", "e29b-42", "3-42"))
+    assert not finds_part("3-4", item)
 
 
 @pytest.mark.parametrize("message", [*TASKS, plain])
@@ -164,14 +205,14 @@ def test_substring__also_matches_inside_words_and_ids():
 def test_value_at_the_end_of_a_long_text__is_found_by_both_kinds_of_search(message, length):
     item = with_task(message({"note": "x" * length + " needle", "order": 142}))
     assert finds("needle 142", item)
-    assert all(has_substring(item, text) for text in ("x need", 'order": 14'))
-    assert not has_substring(item, "callbacks")
+    assert all(finds_part(text, item) for text in ("x need", 'order": 14'))
+    assert not finds_part("callbacks", item)
 
 
 @pytest.mark.parametrize("message", TASKS)
 def test_substring__reads_long_arguments_as_a_listing_would_show_them(message):
     item = with_task(message("x" * 2_000, last=["x" * 2_000, {"name": "Müller"}]))
-    assert has_substring(item, '", {"name": "MÜL')
+    assert finds_part('", {"name": "MÜL', item)
 
 
 @pytest.mark.parametrize(
