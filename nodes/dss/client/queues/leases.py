@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import VISIBILITY_MS_MAX
@@ -39,6 +40,8 @@ lease started at the node before the message arrived.
 """
 OUTAGE_S: Final = 1.0
 """The delay between attempts while no queue node is available."""
+OUTAGE_WARNING_S: Final = 10.0
+"""The interval between the warnings about an outage, however many calls wait for its end."""
 LATE_SHARE: Final = 0.05
 """A timer that is late by this share of a lease shows that a task has frozen the process."""
 CATCH_UP_S: Final = 1.0
@@ -54,6 +57,8 @@ _OUTAGE: Final = (Indeterminate, *RETRYABLE)
 
 _receipt_of: Final = attrgetter("receipt")
 _log = logging.getLogger("dss.client")
+_next_warning_s: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, float]()
+"""When an outage is logged again, by the event loop to which a client belongs."""
 
 
 def lease_seconds(lease: Duration | None) -> float:
@@ -91,7 +96,10 @@ def is_full(error: BaseException | None) -> bool:
 
 
 async def _wait_out(queue: str, outage: DssError) -> None:
-    _log.warning("queue %r: waiting for its nodes: %s", queue, outage)
+    loop = asyncio.get_running_loop()
+    if clock_s() >= _next_warning_s.get(loop, -math.inf):
+        _next_warning_s[loop] = clock_s() + OUTAGE_WARNING_S
+        _log.warning("queue %r: waiting for its nodes: %s", queue, outage)
     await asyncio.sleep(OUTAGE_S)
 
 

@@ -35,6 +35,28 @@ async def take(queue: Queue, count: int) -> list[Message]:
     return taken
 
 
+def test_watchers_under_overload__log_one_warning_together(monkeypatch, caplog) -> None:
+    monkeypatch.setattr("dss.client.queues.leases.OUTAGE_S", 0.001)
+    monkeypatch.setattr("dss.client.queues.leases.OUTAGE_WARNING_S", LONG_S)
+
+    async def scenario(queue: Queue) -> None:
+        ids = [await queue.send(number) for number in range(5)]
+        refusals, status = dict.fromkeys(ids, 3), Queue.status
+
+        async def overloaded_status(self: Queue, task_id: str) -> Any:
+            if refusals[task_id]:
+                refusals[task_id] -= 1
+                raise Overloaded("the node is busy")
+            return await status(self, task_id)
+
+        monkeypatch.setattr(Queue, "status", overloaded_status)
+        first = await asyncio.gather(*(anext(queue.watch(task_id)) for task_id in ids))
+        assert [each.id for each in first] == ids
+
+    with_queue(scenario)
+    assert caplog.text.count("waiting for its nodes") == 1
+
+
 def test_send_many__takes_any_number_of_messages_with_their_own_options() -> None:
     async def scenario(queue: Queue) -> None:
         late = datetime.now(UTC) + timedelta(days=200)
