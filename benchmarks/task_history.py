@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from statistics import median
 from time import perf_counter
+from typing import NamedTuple
 from unittest.mock import patch
 from urllib.parse import quote
 
@@ -21,8 +22,9 @@ from rich.console import Console
 from benchmarks import cli, goals, report
 from benchmarks.cluster import Cluster, Http
 from benchmarks.goals import Goal
-from benchmarks.processes import peak_rss_mib
+from benchmarks.processes import peak_rss_mib, precise_cpu_s
 from benchmarks.task_worker import TASK
+from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client import Queue, connect
 
 RESULTS = Path(__file__).parent / "results" / "task_history.json"
@@ -146,14 +148,33 @@ async def scale_goals(count: int) -> list[Goal]:
     return [*found, Goal("peak memory of a queue node", peak_mib, NODE_MIB, "MiB", at_most=True)]
 
 
-async def search_s(http: Http, cluster: Cluster) -> float:
-    """Return how long it takes to search a whole history for a text that no task has."""
-    url = f"{cluster.urls('queue')[0]}/v1/queues/tasks/tasks/history?search=absent"
+class SearchCost(NamedTuple):
+    elapsed_s: float
+    cpu_s: float
+    """The CPU time of all queue nodes."""
+
+
+async def search_cost(http: Http, cluster: Cluster) -> SearchCost:
+    """Search a whole history for a text that no task has."""
+    url = f"{cluster.queue[0]}/v1/queues/tasks/tasks/history?search=absent"
+    pids = [cluster.pid(name) for name in cluster.names("queue")]
+    cpu_before_s = sum(map(precise_cpu_s, pids))
     started = perf_counter()
     page = json.loads(await http.get(url))
     while page["next"]:
         page = json.loads(await http.get(f"{url}&cursor={quote(page['next'])}"))
-    return perf_counter() - started
+    return SearchCost(perf_counter() - started, sum(map(precise_cpu_s, pids)) - cpu_before_s)
+
+
+async def fill_history(cluster: Cluster) -> None:
+    async with connect(cluster.endpoints()) as client:
+        queue = client.queue("tasks")
+        await queue.create(history=HISTORY_S, max_length=SEARCHED_TASKS)
+        await fill(queue, SEARCHED_TASKS)
+        while messages := await queue.receive(BATCH_ITEMS_MAX):
+            await queue.ack(*messages)
+        if (kept := (await queue.stats())["history"]) != SEARCHED_TASKS:
+            raise RuntimeError(f"the history has {kept:,} of the {SEARCHED_TASKS:,} tasks")
 
 
 async def search_goals(arguments: argparse.Namespace) -> list[Goal]:
@@ -161,22 +182,17 @@ async def search_goals(arguments: argparse.Namespace) -> list[Goal]:
     async with AsyncExitStack() as stack:
         http = Http()
         stack.push_async_callback(http.close)
-        clusters = []
-        for checkout in checkouts:
-            cluster = await stack.enter_async_context(cluster_of(checkout))
-            async with connect(cluster.endpoints()) as client:
-                queue = client.queue("tasks")
-                await queue.create(history=HISTORY_S, max_length=SEARCHED_TASKS)
-                await fill(queue, SEARCHED_TASKS)
-                await work(cluster, queue.name, SEARCHED_TASKS)
-            clusters.append(cluster)
+        clusters = [await stack.enter_async_context(cluster_of(each)) for each in checkouts]
+        for cluster in clusters:
+            await fill_history(cluster)
         rounds = []
         for _ in range(arguments.rounds):
-            rounds.append([await search_s(http, cluster) for cluster in clusters])
-            console.print("search:", ", baseline ".join(f"{took:.2f} s" for took in rounds[-1]))
+            rounds.append([await search_cost(http, cluster) for cluster in clusters])
+            costs = (f"{cost.elapsed_s:.2f} s, CPU {cost.cpu_s:.2f} s" for cost in rounds[-1])
+            console.print("search:", "; baseline ".join(costs))
     if not arguments.baseline:
         return []
-    ratio = median(took_s / baseline_s for took_s, baseline_s in rounds)
+    ratio = median(cost.elapsed_s / before.elapsed_s for cost, before in rounds)
     title = f"search of {SEARCHED_TASKS:,} ended tasks: time / baseline"
     return [Goal(title, ratio, 0.03, "x", at_most=True, floor=0.15)]
 

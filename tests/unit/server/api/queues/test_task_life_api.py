@@ -355,6 +355,18 @@ async def fill_history(jobs, count):
     await asyncio.sleep(0.01)
 
 
+def test_search__spends_no_part_of_its_budget_on_partitions_without_rows(monkeypatch):
+    monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 20)
+
+    async def scenario(jobs):
+        steps = count_search_steps(monkeypatch)
+        await fill_history(jobs, 18)
+        assert await jobs.ids(search="absent") == []
+        assert len(steps) == 1
+
+    with_jobs(scenario, HISTORY | {"partitions": 1})
+
+
 def test_lookup_of_a_recent_task__does_not_read_the_older_history(monkeypatch):
     monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 8)
     monkeypatch.setattr(lookups, "CLOCK_SLACK_MS", 0)

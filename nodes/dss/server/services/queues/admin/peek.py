@@ -180,6 +180,15 @@ class Search:
             after = position
             self._steps_left -= 1
 
+    def has_tasks(self, partition: int, after: int) -> bool:
+        """Return True if a search for ended tasks has rows left to check in a partition."""
+        machine = self._partitions.machines.get(partition)
+        queue = machine.queue(self._queue) if machine is not None else None
+        if machine is None or queue is None or self._tasks is None:
+            return False
+        sources = task_sources(machine, queue, self._tasks, self._wanted)
+        return any(index.blocks_before(after) for index, _ in sources)
+
 
 class Peeker:
     """Reads messages and dead letters of all partitions, for clients and peers, without leasing."""
@@ -268,12 +277,18 @@ class Peeker:
         pages: dict[int, Page] = {}
         budget = _Budget(request)
         starts = {partition: request.start(partition) for partition in sorted(partitions)}
-        for position, (partition, start) in enumerate(starts.items()):
+        # The newest tasks are wanted first, and each partition with rows may have some of them.
+        sharing = {
+            partition
+            for partition, start in starts.items()
+            if request.reads_payloads and start is not None and search.has_tasks(partition, start)
+        }
+        for partition, start in starts.items():
             if start is None:
                 continue
-            if request.tasks is not None and request.reads_payloads and request.only is None:
-                # The newest entries are wanted first, and each partition has some of them.
-                budget.share(len(starts) - position)
+            if partition in sharing:
+                budget.share(len(sharing))
+                sharing.remove(partition)
             page = await self._read_page(request, search, partition, start, budget)
             if page is not None:
                 pages[partition] = page
@@ -284,11 +299,11 @@ class Peeker:
     ) -> Page | None:
         """Read one partition from `position` on. Return None if it has moved meanwhile."""
         items: list[PeekedItem] = []
-        count = SEARCH_BATCH if request.reads_payloads else request.limit
         # All ages of a page need the same clock reading. Otherwise sorting by age could reorder the
         # partition's messages, and the cursor would repeat or skip some.
         log_ms: int | None = None
         while True:
+            count = min(SEARCH_BATCH, budget.messages) if request.reads_payloads else request.limit
             records, end = await search.run(partition, position, count + 1)
             if partition not in self._partitions.machines:
                 return None
@@ -356,6 +371,11 @@ class _Budget:
         self._reserved_messages = self._reserved_bytes = 0
         """What is kept for the partitions that are read later."""
 
+    @property
+    def messages(self) -> int:
+        """How many more messages the current partition may read."""
+        return self._messages - self._reserved_messages
+
     def share(self, partitions: int) -> None:
         """Limit the next partition to its share, given how many partitions remain to be read."""
         self._reserved_messages = self._messages * (partitions - 1) // partitions
@@ -363,7 +383,7 @@ class _Budget:
 
     def to_read(self, records: list[Record]) -> list[Record]:
         """Return the leading records whose payloads may be read at once, and count them."""
-        allowed = records[: self._messages - self._reserved_messages]
+        allowed = records[: self.messages]
         sizes = [one.size + one.metadata_size for one in allowed]
         bytes_left = min(self._read_bytes - self._reserved_bytes, RECEIVE_BYTES_MAX)
         count = _count_within(sizes, bytes_left, at_least_one=not self._has_read)

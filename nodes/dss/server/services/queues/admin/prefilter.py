@@ -22,6 +22,7 @@ GROUP_BYTES_MAX: Final = 256 * KIB
 """The messages of a larger group are checked one by one, so that the event loop runs in between."""
 _EXPONENT: Final = re.compile(r"\de[-+]\d")
 """A listing shows a stored 0.00001 as 1e-05."""
+_MESSAGE_ID: Final = re.compile(r"\d-\d")
 _LETTERS: Final = re.compile(r"[^\W_]+")
 
 
@@ -36,6 +37,7 @@ class Prefilter:
         self._partition = partition
         self._payloads = payloads
         self._may_be_in = _quick_check(search, by_words)
+        self._may_name_message = _MESSAGE_ID.search(folded(unescaped(search))) is not None
 
     def candidates(self, records: Sequence[Record]) -> Iterator[Record | None]:
         """Yield the records that may match, and None after other work, so the caller can pause."""
@@ -60,7 +62,8 @@ class Prefilter:
             if b"\\\\u" in bodies or b"\\\\x" in bodies:  # Celery has a `repr` inside its JSON.
                 return True
             texts.append(unescaped(texts[0]))
-        texts += [message_id(self._partition, sequence) for sequence in sequences]
+        if self._may_name_message:
+            texts += [message_id(self._partition, sequence) for sequence in sequences]
         for message in messages:
             if message.key:
                 texts.append(message.key)
