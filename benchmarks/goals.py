@@ -102,6 +102,9 @@ def evaluate(workloads: Sequence[Workload], results: dict[str, Any]) -> list[Goa
     ):
         if key in results:
             goals.append(Goal(title, results[key], limit, unit, at_most=True))
+    if "lock_run_ratio" in results:
+        title = "time of `dss lock run x -- true` / `dss status`"
+        goals.append(Goal(title, results["lock_run_ratio"], 1.3, "x", at_most=True, floor=2))
     if "keepalive" in results:
         keepalive = results["keepalive"]
         percent = keepalive["leader_percent"]

@@ -6,26 +6,30 @@ code, because the results depend on the machine's load.
 """
 
 import contextlib
+import os
 import shutil
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from statistics import median
+from time import perf_counter
 from typing import Any
 
 import uvloop
 from rich.console import Console
 
 from benchmarks import capacity, cli, commits, failover, goals, report
-from benchmarks.cluster import Http, HttpLocks, SdkLocks, StreamLocks
+from benchmarks.cluster import Cluster, Http, HttpLocks, SdkLocks, StreamLocks
 from benchmarks.measure import Cycle, Workload, measure, measured_elsewhere
 from dss.client import connect
 from tools.cluster.host_faults import sync_delay_env
 from tools.cluster.http import metric
 from tools.cluster.nodes import NodeProcesses
 
-PARTS = ("rates", "handoff", "fsync", "failover", "memory", "keepalive", "recovery")
+PARTS = ("rates", "handoff", "fsync", "failover", "memory", "keepalive", "recovery", "command")
 PEERS = ("etcd", "pysync")
 IN_FLIGHT = (1, 16, 64, 256)
 HTTP_IN_FLIGHT = 64
@@ -124,6 +128,9 @@ class Run:
         if {"rates", "handoff"} & self.only:
             await self._throughput(nodes, etcd)
         await self._capacity(nodes, folder)
+        if "command" in self.only:
+            with console.status("dss lock run"):
+                self.results["lock_run_ratio"] = await _lock_run_ratio(folder, self.sizes.trials)
         if "failover" in self.only:
             await self._failover(nodes, etcd)
 
@@ -275,6 +282,27 @@ class FsyncCounter:
 
     def per_cycle(self, workload: Workload) -> float:
         return self._syncs[workload.key] / max(1, self._cycles[workload.key])
+
+
+async def _lock_run_ratio(folder: Path, rounds: int) -> float:
+    """Return the median time of `dss lock run x -- true`, relative to that of `dss status`."""
+
+    def elapsed_s(*words: str) -> float:
+        command = [sys.executable, "-m", "dss.cli.main", *words]
+        env = os.environ | {"DSS_ENDPOINTS": cluster.endpoints()}
+        started_s = perf_counter()
+        subprocess.run(command, env=env, stdout=subprocess.DEVNULL, check=True)
+        return perf_counter() - started_s
+
+    (folder / "command").mkdir()
+    cluster = Cluster(folder / "command")
+    try:
+        await cluster.ready()
+        return median(
+            elapsed_s("lock", "run", "x", "--", "true") / elapsed_s("status") for _ in range(rounds)
+        )
+    finally:
+        cluster.stop()
 
 
 def _ratios_to_etcd(workloads: list[Workload]) -> dict[str, float]:

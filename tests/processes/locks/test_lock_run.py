@@ -379,3 +379,11 @@ def test_terminal__ctrl_c_a_hangup_and_a_long_suspension_leave_no_process(job, e
 def test_warnings_are_enabled__there_are_none(job):
     wrapper = job.start("true", prefix=["PYTHONWARNINGS=error"])
     assert (wrapper.communicate(timeout=TIMEOUT_S), wrapper.returncode) == (("", ""), 0)
+
+
+def test_lock_run__imports_neither_workers_nor_queues(job):
+    env = job.env | {"PYTHONVERBOSE": "1"}
+    ended = subprocess.run(job.words("true"), env=env, capture_output=True, text=True, check=True)
+    assert "import 'dss.client.locks.sessions'" in ended.stderr
+    assert "import 'dss.client.worker" not in ended.stderr
+    assert "import 'dss.client.queues" not in ended.stderr

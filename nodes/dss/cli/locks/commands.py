@@ -13,6 +13,7 @@ from dss.cli.common.http import CliError, Problem, query, segment
 from dss.cli.common.output import GOOD, PENDING, Output, Styled, duration
 from dss.cli.common.suggestions import command
 from dss.cli.locks.acquisition import Acquisition, close_session, open_session
+from dss.cli.locks.sdk_import import importing_for_locks
 from dss.cli.locks.wait_notice import wait_notice
 lazy from dss.cli.locks.run import run_with_lock, unwinding_on_signals
 
@@ -82,7 +83,9 @@ def run(args: argparse.Namespace) -> int:
             "dss lock run demo -- sleep 5",
             exit_code=2,
         )
-    with unwinding_on_signals(), sdk_client(args) as client:
+    with importing_for_locks():
+        client = sdk_client(args)
+    with unwinding_on_signals(), client:
         with wait_notice(args):
             handle = client.lock(args.name, ttl=args.ttl, wait=args.wait, shared=args.shared)
             held = handle.acquire()
