@@ -11,11 +11,32 @@ from time import perf_counter
 from typing import Any
 
 import uvloop
+from pydantic import BaseModel
 
 from dss.client import Task, Worker, connect
 
 IN_FLIGHT = 64
 ORDER = {"order": 42, "customer": "ann@example.org"}
+
+
+class Order(BaseModel):
+    order: int
+    customer: str
+    note: str | None = None
+
+
+def echoing_tasks(worker: Worker) -> tuple[Task[[Any], Any], Task[[Order], Any]]:
+    """Register two tasks that return their argument: plain JSON, and a model."""
+
+    @worker.task("echo_json", result_ttl=3_600)
+    async def echo_json(order: Any) -> Any:
+        return order
+
+    @worker.task("echo_model", result_ttl=3_600)
+    async def echo_model(order: Order) -> Order:
+        return order
+
+    return echo_json, echo_model
 
 
 def adding_task(worker: Worker) -> Task[[int, int], Any]:
@@ -29,10 +50,11 @@ def adding_task(worker: Worker) -> Task[[int, int], Any]:
 
 
 async def work(address: str) -> None:
-    """Run `adding_task` until SIGTERM."""
+    """Run `adding_task` and `echoing_tasks` until SIGTERM."""
     async with connect(address) as client:
         worker = Worker(client, queue="results", concurrency=IN_FLIGHT)
         adding_task(worker)
+        echoing_tasks(worker)
         await worker.run()
 
 

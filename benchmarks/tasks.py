@@ -1,4 +1,4 @@
-"""Benchmark tasks: results beside taskiq, lookups by Celery ids, and speed beside a baseline.
+"""Benchmark tasks: results beside taskiq, models, lookups by Celery ids, and a baseline.
 
 Each system has one worker process. taskiq uses Redis Streams with `appendfsync always`, and in each
 round the polling interval with which it is fastest.
@@ -21,6 +21,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 from time import perf_counter
+from typing import Any
 
 import uvloop
 from celery import Celery
@@ -32,9 +33,9 @@ from benchmarks.goals import Goal
 from benchmarks.measure import Cycle, Workload, measure
 from benchmarks.processes import ChildProcess
 from benchmarks.queue_redis import Servers
-from benchmarks.task_clients import IN_FLIGHT, adding_task
+from benchmarks.task_clients import IN_FLIGHT, ORDER, Order, adding_task, echoing_tasks
 from benchmarks.task_history import BATCH, LOOKUPS, TASKS_PER_S, cluster_of, console
-from dss.client import Client, NewMessage, Queue, Worker, connect
+from dss.client import Client, NewMessage, Queue, Task, Worker, connect
 
 RESULTS = Path(__file__).parent / "results" / "tasks.json"
 BASELINE = "0d4205d5"
@@ -50,22 +51,29 @@ WAIT_S = 60
 
 
 @asynccontextmanager
-async def dss_cycle(folder: Path) -> AsyncIterator[Cycle]:
+async def served_worker(folder: Path) -> AsyncIterator[Worker]:
+    """Yield a `Worker` for sending, while another process runs the tasks of its queue."""
     async with cluster_of(None) as cluster, connect(cluster.endpoints()) as client:
-        add = adding_task(Worker(client, queue="results"))
         command = [sys.executable, "-m", "benchmarks.task_clients", "work", cluster.endpoints()]
-        worker = ChildProcess(command, folder / "worker.log", revisions.ROOT)
+        process = ChildProcess(command, folder / "worker.log", revisions.ROOT)
+        try:
+            yield Worker(client, queue="results")
+        finally:
+            process.stop()
+
+
+@asynccontextmanager
+async def dss_cycle(folder: Path) -> AsyncIterator[Cycle]:
+    async with served_worker(folder) as worker:
+        add = adding_task(worker)
 
         async def cycle(first: int, second: int) -> int:
             if await add.result(await add.send(first, second), wait=WAIT_S) != first + second:
                 raise RuntimeError("DSS has returned a wrong result")
             return 1
 
-        try:
-            await cycle(0, 0)
-            yield cycle
-        finally:
-            worker.stop()
+        await cycle(0, 0)
+        yield cycle
 
 
 @asynccontextmanager
@@ -132,6 +140,34 @@ async def result_goals(arguments: argparse.Namespace) -> list[Goal]:
                 title = f"send and result, {in_flight} in flight: DSS / taskiq"
                 found.append(Goal(title, median(ratios), goal, "x", floor=floor))
     return found
+
+
+async def model_goals(arguments: argparse.Namespace) -> list[Goal]:
+    async def echo(task: Task[[Any], Any], order: object, _worker: int, _number: int) -> int:
+        if await task.result(await task.send(order), wait=WAIT_S) != order:
+            raise RuntimeError("DSS has returned a wrong result")
+        return 1
+
+    ratios = []
+    with tempfile.TemporaryDirectory(prefix="dss-bench-") as name:
+        async with served_worker(Path(name)) as worker:
+            echo_json, echo_model = echoing_tasks(worker)
+            model = Order.model_validate(ORDER)
+            plain = partial(echo, echo_json, model.model_dump())
+            typed = partial(echo, echo_model, model)
+            await typed(0, 0)
+            for number in range(arguments.rounds):
+                order = (plain, typed) if number % 2 else (typed, plain)
+                rates = {
+                    cycle: await rate_of(cycle, IN_FLIGHT, arguments.seconds) for cycle in order
+                }
+                ratios.append(rates[typed] / rates[plain])
+                console.print(
+                    f"round {number + 1}: models {rates[typed]:,.0f} results/s, "
+                    f"JSON {rates[plain]:,.0f}"
+                )
+    title = f"send and result, {IN_FLIGHT} in flight: pydantic models / JSON"
+    return [Goal(title, median(ratios), 0.9, "x", floor=0.8)]
 
 
 # --- lookups ----------------------------------------------------------------------------------
@@ -217,6 +253,8 @@ async def run(arguments: argparse.Namespace) -> None:
     load_before, found = report.warn_if_busy(console), []
     if "results" in arguments.only:
         found += await result_goals(arguments)
+    if "models" in arguments.only:
+        found += await model_goals(arguments)
     if "lookups" in arguments.only:
         found += await lookup_goals(arguments.tasks)
     if "baseline" in arguments.only:
@@ -228,7 +266,7 @@ async def run(arguments: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = cli.new_parser("benchmarks.tasks", __doc__, seconds=3.0, rounds=5, output=RESULTS)
-    cli.add_choices(parser, "--only", ("results", "lookups", "baseline"), "parts to run")
+    cli.add_choices(parser, "--only", ("results", "models", "lookups", "baseline"), "parts to run")
     parser.add_argument(
         "--tasks", type=cli.positive(int), default=1_000_000, help="the tasks of the large queue"
     )

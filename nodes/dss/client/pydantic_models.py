@@ -6,7 +6,6 @@ module looks it up in `sys.modules`. Only `validator_of` imports it, for a type 
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from functools import lru_cache, wraps
 from typing import Any, Final, NamedTuple, NewType, cast, get_args
 
@@ -117,27 +116,23 @@ def validate(data: bytes, annotation: Any) -> Any:
     """Decode JSON text with pydantic, or raise msgspec.ValidationError."""
     adapter, aliases = validator_of(annotation)
     by_alias = aliases is None or any(alias in data for alias in aliases)
-    with _msgspec_errors():
-        return adapter.validate_json(data, by_name=True, by_alias=by_alias)
+    return _validated(adapter.validate_json, data, by_name=True, by_alias=by_alias)
 
 
 def validate_plain(value: str | bytes, annotation: Any, *, strict: bool) -> Any:
     """Check a value that is not JSON against a type such as `Model | str`, like `validate`."""
-    adapter = validator_of(annotation).adapter
-    with _msgspec_errors():
-        return adapter.validate_python(value, strict=strict)
+    return _validated(validator_of(annotation).adapter.validate_python, value, strict=strict)
 
 
 def validate_objects(value: Any, annotation: Any) -> Any:
     """Validate a mixture of JSON and finished objects, with fields by name, like `validate`."""
-    with _msgspec_errors():
-        return validator_of(annotation).adapter.validate_python(value, by_name=True, by_alias=False)
+    adapter = validator_of(annotation).adapter
+    return _validated(adapter.validate_python, value, by_name=True, by_alias=False)
 
 
-@contextmanager
-def _msgspec_errors() -> Iterator[None]:
+def _validated(method: Callable[..., Any], value: Any, **options: bool) -> Any:
     try:
-        yield
+        return method(value, **options)
     except sys.modules["pydantic"].ValidationError as error:
         # pydantic's own message quotes the input, which must not reach a log.
         first = error.errors()[0]

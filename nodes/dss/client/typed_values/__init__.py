@@ -6,6 +6,7 @@ differs from the sender's also checks that it knows all classes and set fields o
 
 * `codec.py`: the entry points, which choose the hints and verify them.
 * `comparison.py`: the sender's check.
+* `outlines.py`: a quick form of that check, for a model with the shape of an earlier one.
 * `versions.py`: the receiver's check, and the hints that it needs.
 * `unset_fields.py`: the hints that list the unset fields.
 * `layouts.py`: the hints that rebuild a value which the annotation alone does not restore.

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from itertools import islice
 from types import GenericAlias
@@ -12,6 +13,7 @@ import msgspec
 
 from dss.client import pydantic_models
 from dss.client.json_text import is_plain, json_text, unchecked_json
+from dss.client.pydantic_models import cached_by_type, is_model
 from dss.client.typed_values import versions
 from dss.client.typed_values.comparison import Altered, Comparison, Unnamed
 from dss.client.typed_values.conversion import (
@@ -22,6 +24,7 @@ from dss.client.typed_values.conversion import (
     needs_pydantic,
 )
 from dss.client.typed_values.layouts import Layout, describe, rebuild
+from dss.client.typed_values.outlines import outline_of
 from dss.client.typed_values.reflection import (
     SETS,
     declared_by,
@@ -34,6 +37,8 @@ from dss.client.typed_values.unset_fields import Unset, drop_unset, find_unset, 
 
 _QUICK_PARTS_MAX: Final = 1_000
 """Verifying this many models, lists and dates takes tens of milliseconds."""
+_SHAPES_MAX: Final = 128
+"""For how many shapes of its values an annotation remembers the hints."""
 
 
 class Hints(msgspec.Struct, omit_defaults=True):
@@ -127,6 +132,52 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
         Altered: the value would arrive changed.
         TypeError, ValueError: the value has no JSON form.
     """
+    if encoded := encode_familiar(value, kind):
+        return encoded
+    encoded = _encode(value, kind, subject)
+    _remember(value, kind, encoded.hints)
+    return encoded
+
+
+def encode_familiar(value: Any, kind: Any) -> Encoded | None:
+    """Encode a model with the hints of an earlier one that had the same shape.
+
+    The model is still decoded, and its copy must be identical. Otherwise, return None.
+    """
+    if not (is_model(type(value)) and (known := _hints_by_shape(kind))):
+        return None
+    try:
+        outline = outline_of(value)
+        if outline is None or (hints := known.get(outline.shape)) is None:
+            return None
+        data = msgspec.json.decode(json_text(pydantic_models.dump(value)))
+        is_identical = outline_of(_restore(data, hints, kind)) == outline
+    except Exception, SystemExit:  # The full verification explains the failure.
+        return None
+    return Encoded(data, copy(hints)) if is_identical else None
+
+
+def _remember(value: Any, kind: Any, hints: Hints | None) -> None:
+    """Keep the hints of a model that has passed the full verification, for `encode_familiar`."""
+    if not is_model(type(value)) or hints is None or hints.layout or has_serializer(kind):
+        return
+    outline = None
+    with suppress(Exception):  # A default factory may raise anything.
+        outline = outline_of(value)
+    # The hints describe the copy. If that was converted, they do not follow from the shape.
+    if outline and (hints.classes, hints.unions) == versions.classes_in(value, kind):
+        known = _hints_by_shape(kind)
+        if len(known) >= _SHAPES_MAX:
+            known.clear()
+        known[outline.shape] = copy(hints)
+
+
+@cached_by_type
+def _hints_by_shape(_kind: Any) -> dict[object, Hints]:
+    return {}
+
+
+def _encode(value: Any, kind: Any, subject: str) -> Encoded:
     if has_serializer(kind) and needs_pydantic(kind) and not is_plain(value):
         return _encode_by_type(value, kind, TypeError(f"{subject} has no JSON form"))
     try:

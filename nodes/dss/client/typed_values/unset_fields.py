@@ -35,12 +35,12 @@ def find_unset(value: Any) -> Unset | None:
         parts = _run_length_encoded(parts) if isinstance(value, SEQUENCES) else parts
         return Unset(parts=parts) if parts else None
     fields = [name for name in field_infos(type(value)) if name not in value.model_fields_set]
-    filled = [name for name in fields if not _has_default(value, name)]
+    filled = [name for name in fields if not has_default(value, name)]
     is_row = has_unloaded_relationships(value)
     return Unset(fields, parts, 0, filled, is_row) if fields or parts or is_row else None
 
 
-def _has_default(model: Any, name: str) -> bool:
+def has_default(model: Any, name: str) -> bool:
     """Return True if a model's field has its default, or a value that its factory has generated."""
     info = field_infos(type(model))[name]
     part = vars(model).get(name)

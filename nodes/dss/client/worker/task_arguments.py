@@ -224,6 +224,8 @@ class ArgumentConverter:
         kind = self._result.kind
         if type(value) in (int, bool, NoneType) and (kind is Any or kind is type(value)):
             return codec.Encoded(value)
+        if encoded := codec.encode_familiar(value, kind):  # It has no subclass to narrow.
+            return encoded
         with suppress(Exception):  # Without that, `encode` refuses the subclass.
             value = narrowed(value, kind) if has_named_fields(kind) else value
         try:

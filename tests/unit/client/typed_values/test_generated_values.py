@@ -162,9 +162,10 @@ def check_seed(seed: int) -> None:
     for _ in range(4):
         value = kind.draw()
         expected = fingerprint(value)
-        body = json.loads(json_text(task.body((value,), {})))
-        (received,), _ = task.arguments(body["args"], {}, body.get("dss_hints"))
-        assert fingerprint(received) == expected, (seed, value)
+        for _ in range(2):  # The second time, a model may reuse its hints.
+            body = json.loads(json_text(task.body((value,), {})))
+            (received,), _ = task.arguments(body["args"], {}, body.get("dss_hints"))
+            assert fingerprint(received) == expected, (seed, value)
         assert fingerprint(value_of(*stored(value, kind.annotation), kind.annotation)) == expected
 
 
