@@ -11,32 +11,12 @@ from time import perf_counter
 from typing import Any
 
 import uvloop
-from pydantic import BaseModel
 
+from benchmarks.task_models import echoing_tasks
 from dss.client import Task, Worker, connect
 
 IN_FLIGHT = 64
 ORDER = {"order": 42, "customer": "ann@example.org"}
-
-
-class Order(BaseModel):
-    order: int
-    customer: str
-    note: str | None = None
-
-
-def echoing_tasks(worker: Worker) -> tuple[Task[[Any], Any], Task[[Order], Any]]:
-    """Register two tasks that return their argument: plain JSON, and a model."""
-
-    @worker.task("echo_json", result_ttl=3_600)
-    async def echo_json(order: Any) -> Any:
-        return order
-
-    @worker.task("echo_model", result_ttl=3_600)
-    async def echo_model(order: Order) -> Order:
-        return order
-
-    return echo_json, echo_model
 
 
 def adding_task(worker: Worker) -> Task[[int, int], Any]:

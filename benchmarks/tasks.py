@@ -33,8 +33,9 @@ from benchmarks.goals import Goal
 from benchmarks.measure import Cycle, Workload, measure
 from benchmarks.processes import ChildProcess
 from benchmarks.queue_redis import Servers
-from benchmarks.task_clients import IN_FLIGHT, ORDER, Order, adding_task, echoing_tasks
+from benchmarks.task_clients import IN_FLIGHT, ORDER, adding_task
 from benchmarks.task_history import BATCH, LOOKUPS, TASKS_PER_S, cluster_of, console
+from benchmarks.task_models import Order, echoing_tasks
 from dss.client import Client, NewMessage, Queue, Task, Worker, connect
 
 RESULTS = Path(__file__).parent / "results" / "tasks.json"

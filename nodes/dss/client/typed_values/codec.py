@@ -26,6 +26,7 @@ from dss.client.typed_values.conversion import (
 from dss.client.typed_values.layouts import Layout, describe, rebuild
 from dss.client.typed_values.outlines import outline_of
 from dss.client.typed_values.reflection import (
+    JSON_TYPES,
     SETS,
     declared_by,
     has_named_fields,
@@ -132,10 +133,12 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
         Altered: the value would arrive changed.
         TypeError, ValueError: the value has no JSON form.
     """
-    if encoded := encode_familiar(value, kind):
+    is_one_model = type(value) not in JSON_TYPES and is_model(type(value))
+    if is_one_model and (encoded := encode_familiar(value, kind)):
         return encoded
     encoded = _encode(value, kind, subject)
-    _remember(value, kind, encoded.hints)
+    if is_one_model:
+        _remember(value, kind, encoded.hints)
     return encoded
 
 
@@ -144,7 +147,7 @@ def encode_familiar(value: Any, kind: Any) -> Encoded | None:
 
     The model is still decoded, and its copy must be identical. Otherwise, return None.
     """
-    if not (is_model(type(value)) and (known := _hints_by_shape(kind))):
+    if not (known := _hints_by_shape(kind)):
         return None
     try:
         outline = outline_of(value)
@@ -159,7 +162,7 @@ def encode_familiar(value: Any, kind: Any) -> Encoded | None:
 
 def _remember(value: Any, kind: Any, hints: Hints | None) -> None:
     """Keep the hints of a model that has passed the full verification, for `encode_familiar`."""
-    if not is_model(type(value)) or hints is None or hints.layout or has_serializer(kind):
+    if hints is None or hints.layout or has_serializer(kind):
         return
     outline = None
     with suppress(Exception):  # A default factory may raise anything.

@@ -33,7 +33,9 @@ def outcome_of(
             so that a task with large arguments does not fail after it has run.
     """
     data, hints = task.encode_result(value)
-    result = {"value": data} if hints is None else {"value": data, "hints": hints}
+    result = {"value": data}
+    if hints is not None:
+        result["hints"] = msgspec.to_builtins(hints)  # `json_text` checks plain JSON much faster.
     if fields and len(text := json_text({**result, **fields}, "value")) <= BODY_BYTES_MAX:
         return msgspec.Raw(text)
     return msgspec.Raw(json_text(result, "value"))

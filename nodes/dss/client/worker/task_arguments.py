@@ -224,8 +224,8 @@ class ArgumentConverter:
         kind = self._result.kind
         if type(value) in (int, bool, NoneType) and (kind is Any or kind is type(value)):
             return codec.Encoded(value)
-        if encoded := codec.encode_familiar(value, kind):  # It has no subclass to narrow.
-            return encoded
+        if type(value) not in JSON_TYPES and (encoded := codec.encode_familiar(value, kind)):
+            return encoded  # A familiar shape has no subclass to narrow.
         with suppress(Exception):  # Without that, `encode` refuses the subclass.
             value = narrowed(value, kind) if has_named_fields(kind) else value
         try:
