@@ -9,6 +9,7 @@ SUITES = {
     "queues": ("queue",),
     "cache": ("cache",),
     "tasks": ("queue",),
+    "models": ("queue",),
     "idle": ("lock", "queue", "cache"),
 }
 """The roles whose nodes each suite counts. The other nodes would add only their timers."""

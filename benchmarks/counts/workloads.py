@@ -24,6 +24,7 @@ READS = 2_000
 """A read is so cheap that fewer of them would not outweigh the variation of the timers."""
 TASKS = 300
 TASK_S = 0.001
+SEARCHED = 3_000
 
 Urls = dict[str, list[str]]
 """The addresses of the nodes, by role."""
@@ -236,6 +237,43 @@ async def worker(urls: Urls) -> AsyncIterator[Workload]:
         await running
 
 
+async def models(urls: Urls) -> AsyncIterator[Workload]:
+    from pydantic import BaseModel
+
+    class Order(BaseModel):
+        id: int
+        customer: str
+        note: str | None = None
+
+    async def echo(order: Order) -> Order:
+        return order
+
+    async def send_and_wait() -> None:
+        _expect(await task.result(await task.send(order), wait=10), order)
+
+    order = Order(id=42, customer=VALUE)
+    async with connect(urls["queue"]) as client:
+        await client.queue("models").create()
+        worker = Worker(client, queue="models")
+        task = worker.task("echo", result_ttl=TTL_S)(echo)
+        running = asyncio.create_task(worker.run())
+        yield _concurrent("worker-model", send_and_wait, steps=8)
+        worker.stop()
+        await running
+
+
+async def search(urls: Urls) -> AsyncIterator[Workload]:
+    async def search_history() -> None:
+        _expect([task async for task in queue.history(search="absent")], [])
+
+    async with connect(urls["queue"]) as client:
+        queue = client.queue("searched")
+        await queue.create(history=TTL_S)
+        await queue.send_many({"task": "mail", "args": [number]} for number in range(SEARCHED))
+        await queue.purge()
+        yield Workload("search-task", search_history, 3, SEARCHED)
+
+
 async def dramatiq(urls: Urls) -> AsyncIterator[Workload]:
     from dramatiq import Worker, actor
 
@@ -276,8 +314,9 @@ async def celery(urls: Urls) -> AsyncIterator[Workload]:
 
 GROUPS = {
     "locks": (locks,),
-    "queues": (queues,),
+    "queues": (queues, search),
     "cache": (cache, django),
     "tasks": (worker, dramatiq, celery),
+    "models": (models,),
 }
 """By suite, the generators of its workloads. Each runs its setup before it yields a workload."""
