@@ -12,6 +12,7 @@ from typing import Any
 
 import uvloop
 
+from benchmarks.task_models import echoing_tasks
 from dss.client import Task, Worker, connect
 
 IN_FLIGHT = 64
@@ -29,10 +30,11 @@ def adding_task(worker: Worker) -> Task[[int, int], Any]:
 
 
 async def work(address: str) -> None:
-    """Run `adding_task` until SIGTERM."""
+    """Run `adding_task` and `echoing_tasks` until SIGTERM."""
     async with connect(address) as client:
         worker = Worker(client, queue="results", concurrency=IN_FLIGHT)
         adding_task(worker)
+        echoing_tasks(worker)
         await worker.run()
 
 

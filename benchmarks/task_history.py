@@ -1,26 +1,30 @@
-"""Measure what a history costs a `Worker` and a queue node, and how status lookups scale."""
+"""Measure what a history costs a `Worker` and a queue node, and how lookups and searches scale."""
 
 import argparse
 import asyncio
+import json
 import os
 import random
 import sys
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from statistics import median
 from time import perf_counter
+from typing import NamedTuple
 from unittest.mock import patch
+from urllib.parse import quote
 
 import uvloop
 from rich.console import Console
 
 from benchmarks import cli, goals, report
-from benchmarks.cluster import Cluster
+from benchmarks.cluster import Cluster, Http
 from benchmarks.goals import Goal
-from benchmarks.processes import peak_rss_mib
+from benchmarks.processes import peak_rss_mib, precise_cpu_s
 from benchmarks.task_worker import TASK
+from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client import Queue, connect
 
 RESULTS = Path(__file__).parent / "results" / "task_history.json"
@@ -30,6 +34,7 @@ BATCH = 100
 IN_FLIGHT = 8
 HISTORY_S = 86_400
 LOOKUPS = 500
+SEARCHED_TASKS = 100_000
 NODE_MIB = 512
 """The memory limit of a queue node in the Compose file and on Kubernetes."""
 
@@ -143,12 +148,63 @@ async def scale_goals(count: int) -> list[Goal]:
     return [*found, Goal("peak memory of a queue node", peak_mib, NODE_MIB, "MiB", at_most=True)]
 
 
+class SearchCost(NamedTuple):
+    elapsed_s: float
+    cpu_s: float
+    """The CPU time of all queue nodes."""
+
+
+async def search_cost(http: Http, cluster: Cluster) -> SearchCost:
+    """Search a whole history for a text that no task has."""
+    url = f"{cluster.queue[0]}/v1/queues/tasks/tasks/history?search=absent"
+    pids = [cluster.pid(name) for name in cluster.names("queue")]
+    cpu_before_s = sum(map(precise_cpu_s, pids))
+    started = perf_counter()
+    page = json.loads(await http.get(url))
+    while page["next"]:
+        page = json.loads(await http.get(f"{url}&cursor={quote(page['next'])}"))
+    return SearchCost(perf_counter() - started, sum(map(precise_cpu_s, pids)) - cpu_before_s)
+
+
+async def fill_history(cluster: Cluster) -> None:
+    async with connect(cluster.endpoints()) as client:
+        queue = client.queue("tasks")
+        await queue.create(history=HISTORY_S, max_length=SEARCHED_TASKS)
+        await fill(queue, SEARCHED_TASKS)
+        while messages := await queue.receive(BATCH_ITEMS_MAX):
+            await queue.ack(*messages)
+        if (kept := (await queue.stats())["history"]) != SEARCHED_TASKS:
+            raise RuntimeError(f"the history has {kept:,} of the {SEARCHED_TASKS:,} tasks")
+
+
+async def search_goals(arguments: argparse.Namespace) -> list[Goal]:
+    checkouts = [None, arguments.baseline.resolve()] if arguments.baseline else [None]
+    async with AsyncExitStack() as stack:
+        http = Http()
+        stack.push_async_callback(http.close)
+        clusters = [await stack.enter_async_context(cluster_of(each)) for each in checkouts]
+        for cluster in clusters:
+            await fill_history(cluster)
+        rounds = []
+        for _ in range(arguments.rounds):
+            rounds.append([await search_cost(http, cluster) for cluster in clusters])
+            costs = (f"{cost.elapsed_s:.2f} s, CPU {cost.cpu_s:.2f} s" for cost in rounds[-1])
+            console.print("search:", "; baseline ".join(costs))
+    if not arguments.baseline:
+        return []
+    ratio = median(cost.elapsed_s / before.elapsed_s for cost, before in rounds)
+    title = f"search of {SEARCHED_TASKS:,} ended tasks: time / baseline"
+    return [Goal(title, ratio, 0.03, "x", at_most=True, floor=0.15)]
+
+
 async def run(arguments: argparse.Namespace) -> None:
     load_before, found = report.warn_if_busy(console), []
     if "throughput" in arguments.only:
         found += await throughput_goals(arguments)
     if "scale" in arguments.only:
         found += await scale_goals(arguments.tasks)
+    if "search" in arguments.only:
+        found += await search_goals(arguments)
     goals.show(console, [], found)
     settings = {
         "seconds": arguments.seconds,
@@ -162,14 +218,14 @@ def main() -> None:
     parser = cli.new_parser(
         "benchmarks.task_history", __doc__, seconds=4.0, rounds=9, output=RESULTS
     )
-    cli.add_choices(parser, "--only", ("throughput", "scale"), "parts to run")
+    cli.add_choices(parser, "--only", ("throughput", "scale", "search"), "parts to run")
     parser.add_argument(
         "--tasks", type=cli.positive(int), default=1_000_000, help="the tasks of the large queue"
     )
     parser.add_argument(
         "--baseline",
         type=cli.checkout,
-        help="a checkout of another commit, to compare workers with",
+        help="a checkout of another commit, to compare workers and searches with",
     )
     uvloop.run(run(parser.parse_args()))
 

@@ -8,7 +8,7 @@ import { html } from "../preact.js";
 import { loadPreview } from "../preview.js";
 import { link } from "../router.js";
 import { BODY_BYTES_MAX, pageFooter, searchField, usePage } from "../tasks/paging.js";
-import { deadSource, searchFor, searchQuery } from "../tasks/scan.js";
+import { deadSource, NOT_SEARCHED, searchFor, searchQuery } from "../tasks/scan.js";
 import { TaskTable } from "../tasks/table.js";
 
 const CAUSES = {
@@ -91,7 +91,7 @@ export function DeadLetters({ queue, parameters }) {
     ? "Select a reason above to list the dead letters from other queues."
     : "A message becomes a dead letter when it is rejected or has used up its delivery attempts.";
   const empty = (found) =>
-    html`<${Empty} title=${isFiltered || search ? nothing(found) : none}>${hint}<//>`;
+    html`<${Empty} title=${isFiltered || search ? nothing(found) : none}>${search ? NOT_SEARCHED : hint}<//>`;
   const page = (found) => html`
     <${TaskTable} rows=${found.rows} columns=${letterColumns} empty=${empty(found)}
       sourcesFor=${sourcesFor} isFiltered=${isFiltered || search} />

@@ -16,7 +16,14 @@ import {
   messageKey,
   stateOptions,
 } from "../tasks/rows.js";
-import { historySource, messageSource, Scan, searchFor, searchQuery } from "../tasks/scan.js";
+import {
+  historySource,
+  messageSource,
+  NOT_SEARCHED,
+  Scan,
+  searchFor,
+  searchQuery,
+} from "../tasks/scan.js";
 import { useStatuses } from "../tasks/statuses.js";
 import { TaskTable } from "../tasks/table.js";
 
@@ -197,7 +204,7 @@ function Results({ openId, ...parameters }) {
     scan?.isComplete &&
     html`<${Empty} title="No task matches">
       A task that has ended is found only by its id, unless it is a dead letter or its queue keeps a
-      history.
+      history. ${parameters.search && NOT_SEARCHED}
     <//>`;
   return html`<${Coverage} ...${search} />
     <${TaskTable} rows=${rows} columns=${COLUMNS} empty=${empty} sourcesFor=${sourcesFor}
