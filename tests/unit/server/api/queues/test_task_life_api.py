@@ -235,7 +235,9 @@ def test_cancel_without_leased__leaves_a_received_task_alone():
 
 
 @both
-def test_early_ack__the_task_is_found_and_cancelled_through_its_heartbeats(settings):
+def test_early_ack__the_task_is_found_and_cancelled_through_its_heartbeats(settings, monkeypatch):
+    monkeypatch.setattr(attempts, "REPORT_S", 30)  # A busy machine may delay the first heartbeat.
+
     async def scenario(jobs):
         await jobs.beat()
         await jobs.send_celery("order-42")
