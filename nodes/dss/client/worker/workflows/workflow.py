@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NoReturn, Self
+from typing import Any, NoReturn
 
 from dss.base.errors import Invalid
 from dss.client.signatures import signature_of
@@ -45,12 +45,12 @@ class WorkflowBase[**P, R](SendableTask[P, R]):
     @classmethod
     def _decorator(
         cls, worker: WorkerBase[Any], name: str, *, queue: str | None = None, **options: Any
-    ) -> Callable[[Callable[..., Any]], Self]:
+    ) -> Callable[[Callable[..., Any]], Any]:
         """Return the result of `Worker.workflow`."""
         retry_policy = RetryPolicy.of(name, **options)
-        send_options = {} if queue is None else {"queue": queue}
+        send_options: dict[str, Any] = {} if queue is None else {"queue": queue}
 
-        def add(function: Callable[..., Any]) -> Self:
+        def add(function: Callable[..., Any]) -> WorkflowBase[P, R]:
             workflow = cls(name, _without_run(name, function), retry_policy, worker, **send_options)
             worker.add(workflow)
             return workflow
