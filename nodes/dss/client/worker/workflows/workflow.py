@@ -3,16 +3,22 @@
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 from dss.base.errors import Invalid
 from dss.client.signatures import signature_of
-from dss.client.worker.base import WorkerBase
 from dss.client.worker.sending import SendableTask
+from dss.client.worker.task_owner import TaskOwner
 from dss.client.worker.tasks import RetryPolicy
 from dss.client.worker.workflows import blocking_run
 from dss.client.worker.workflows.execution import current_execution
 from dss.client.worker.workflows.run import Run
+
+
+class _Registry(TaskOwner, Protocol):
+    """A worker."""
+
+    def add(self, task: SendableTask[..., Any]) -> None: ...
 
 
 class _WithoutRun(partial[Any]):
@@ -44,7 +50,7 @@ class WorkflowBase[**P, R](SendableTask[P, R]):
 
     @classmethod
     def _decorator(
-        cls, worker: WorkerBase[Any], name: str, *, queue: str | None = None, **options: Any
+        cls, worker: _Registry, name: str, *, queue: str | None = None, **options: Any
     ) -> Callable[[Callable[..., Any]], Any]:
         """Return the result of `Worker.workflow`."""
         retry_policy = RetryPolicy.of(name, **options)
