@@ -359,6 +359,19 @@ def test_run_now__sends_one_run_that_outlasts_a_reload(console, client, is_store
     client.queue("extra").delete()
 
 
+def test_run_now__after_a_change_of_the_shown_arguments__sends_nothing(console, client):
+    worker = Worker(client, queue="changed")
+    report = worker.task("report")(print)
+    worker.schedules.set("report", report.prepare("shown"), "@yearly")
+    console.open("schedules?queue=changed")
+    dialog = open_dialog(console, "Run now")
+    worker.schedules.set("report", report.prepare("other"), "@yearly")
+    console.button("Run now", dialog).click()
+    expect(dialog.get_by_role("alert")).to_contain_text("now has other arguments")
+    assert not client.queue("changed").peek()
+    client.queue("changed").delete()
+
+
 @pytest.mark.parametrize("is_open", [False, True])
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_task_that_is_redriven_from_a_search__is_listed_once_until_its_end(

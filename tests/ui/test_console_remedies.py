@@ -46,6 +46,19 @@ def test_limit__is_changed_from_the_row_that_it_holds_back(
     assert [one.body for one in queue.receive(wait=30)] == [1]
 
 
+def test_limits__that_the_user_has_not_edited__keep_a_colleagues_change(console, new_queue):
+    queue = new_queue("shared", rate=HOURLY, max_in_flight=1)
+    console.open("queues/shared")
+    console.button("Change limits", console.card("Limits")).click()
+    dialog = console.page.get_by_role("dialog")
+    dialog.get_by_label("Messages in flight", exact=True).fill("7")
+    queue.create(rate=HOURLY | {"count": 5})
+    console.button("Change limits", dialog).click()
+    expect(dialog).to_be_hidden()
+    settings = queue.settings()
+    assert (settings["max_in_flight"], settings["rate"]["count"]) == (7, 5)
+
+
 @pytest.mark.parametrize("key", [None, HTML])
 @pytest.mark.parametrize("duration", [None, 7_000])
 def test_pause__is_ended_from_the_row(console, new_queue, key, duration):

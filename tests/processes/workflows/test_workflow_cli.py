@@ -8,6 +8,8 @@ import pytest
 from dss.cli.main import main
 from dss.client import sync
 from dss.testing import run_until_empty
+from helpers.processes.dss_up import request
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -26,6 +28,44 @@ def dss_task(cluster, worker, capsys):
         return code, "".join(capsys.readouterr())
 
     return run
+
+
+def test_previews__say_what_becomes_of_parents_and_children(cluster, worker):
+    pages, plain = f"{worker.queue}-pages", f"{worker.queue}-plain"
+    page = worker.task("page", queue=pages)(print)
+    worker.task("plain", queue=plain)(print).with_options(delay=3_600).send()
+    worker.workflow("flow")(
+        lambda run: run.child("a", page.with_options(delay=3_600).prepare())
+    ).send()
+    run_until_empty(worker, delayed=False)
+    wait_until("the child is sent", lambda: worker.client.queue(pages).stats()["delayed"])
+    for operation in ("purge", "delete", "cancel"):
+        for queue in (worker.queue, pages, plain):
+            url = f"{cluster.url('queue-1')}/v1/queues/{queue}/preview?operation={operation}"
+            notes = " ".join(request("GET", url).body["notes"])
+            assert ("counts as failed in its parent" in notes) == (queue != plain)
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        (["peek", "--dead"], "peek {} --source {}"),
+        (["redrive"], "redrive {} --source {}"),
+        (["purge", "--dead", "--yes"], "drop {} --source {}"),
+        (["drop", "--contains", "smtp", "--yes"], "drop {} --source {} --contains smtp"),
+        (["drop", "--contains", "other", "--yes"], None),
+    ],
+)
+def test_dead_letters_in_another_queue__are_pointed_to(cluster, worker, capsys, words, advice):
+    holder, queue = f"{worker.queue}-dead", worker.client.queue(worker.queue)
+    worker.client.queue(holder).create()
+    queue.create(dead_letter_queue=holder)
+    queue.send(1)
+    queue.reject(*queue.receive(wait=30), reason="smtp is down")
+    verb, *options = words
+    assert main(["queue", verb, queue.name, *options, "--endpoints", cluster.endpoints()]) == 0
+    errors = capsys.readouterr().err
+    assert advice.format(holder, queue.name) in errors if advice else holder not in errors
 
 
 def test_run__is_shown_with_its_child_and_counts_a_signal_once(worker, dss_task):

@@ -27,6 +27,7 @@
 Shared:
 
 * `nodes.py`: the HTTP client.
+* `moved_letters.py`: leads to the letters in a dead-letter queue.
 * `previews.py`: confirms a bulk operation with the nodes' counts.
 * `task_cancel.py`: `dss task cancel`, `dss queue cancel` and `dss queue interrupt`.
 * `states.py`, `rates.py`, `times.py`: the text forms of states, rate limits and times.

@@ -16,6 +16,7 @@ from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import Output, duration
 from dss.cli.common.suggestions import command
 from dss.cli.queues import keys
+from dss.cli.queues.moved_letters import point_to_moved_letters
 from dss.cli.queues.nodes import QueueClient, dead_match, summary_of
 from dss.cli.queues.previews import confirm_operation, preview
 from dss.cli.queues.rates import format_setting, with_timed_pause
@@ -145,6 +146,8 @@ def redrive(args: argparse.Namespace) -> int:
         raise CliError(hint or _NOT_DEAD, EXIT_FAILED)
     for text in filter(None, (hint, "" if args.id else _children_hint(args))):
         print(escape_controls(text), file=sys.stderr)
+    if not args.id:
+        point_to_moved_letters(args, "redrive")
     return 0
 
 
@@ -213,6 +216,8 @@ def _drop(args: argparse.Namespace, selection: dict[str, Any]) -> int:
         QueueClient(args).request("POST", args.queue, "/dead/drop", selection, SWEEP_WAIT_MS).json()
     )
     Output(args.json).show(found, f"{_count(found, 'dead letter')} deleted")
+    if "ids" not in selection:
+        point_to_moved_letters(args, "drop")
     return int(found["count"])
 
 

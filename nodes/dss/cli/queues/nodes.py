@@ -93,7 +93,7 @@ def announce_created(queue: str) -> None:
 
 def dead_match(args: argparse.Namespace) -> dict[str, str]:
     """Return the conditions on dead letters that the command line gives."""
-    given = {name: getattr(args, name) for name in ("contains", "cause", "source")}
+    given = {name: vars(args).get(name) for name in ("contains", "cause", "source")}
     return {name: value for name, value in given.items() if value is not None}
 
 

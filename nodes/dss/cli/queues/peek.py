@@ -8,6 +8,7 @@ from typing import Any, Final
 from dss.base.errors import EXIT_USAGE
 from dss.cli.common.http import CliError, query
 from dss.cli.common.output import Output, duration, escape_controls, truncate
+from dss.cli.queues.moved_letters import point_to_moved_letters
 from dss.cli.queues.nodes import QueueClient, body_of, dead_match, summary_of
 from dss.cli.queues.states import state_cell, waiting_reason
 
@@ -47,6 +48,8 @@ def peek(args: argparse.Namespace) -> int:
         output.table(found, header, cells, f'queue "{args.queue}" {empty}')
     if args.search:
         explain_search(args, found)
+    if is_dead:
+        point_to_moved_letters(args, "peek")
     return 0
 
 

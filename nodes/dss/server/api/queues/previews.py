@@ -35,9 +35,9 @@ _NOUNS: Final = {
     Kind.WAITING: "waiting message{s}",
     Kind.LEASED: "running or prefetched message{s}",
     Kind.DEAD: "dead letter{s}",
-    Kind.MOVED: "dead letter{s} from other queues",
+    Kind.MOVED: "dead letter{s} from {others}",
     Kind.CHILDREN: "child task{s} of workflows",
-    Kind.ORPHANS: "dead letter{s} from other queues",
+    Kind.ORPHANS: "dead letter{s} from {others}",
     Kind.HISTORY: "ended task{s}",
     Kind.SCHEDULES: "stored schedule{s}",
 }
@@ -103,10 +103,12 @@ async def _preview(
         dict(counts.changed),
         dict(counts.kept),
         counts.is_complete,
-        _effect(operation, counts),
+        _effect(operation, counts, args.source or None),
         [
             f"{left_out}: {text}{_WHY_KEPT.get(kind, '')}."
-            for kind, text in _amounts(operation, counts.kept, counts.is_complete)
+            for kind, text in _amounts(
+                operation, counts.kept, counts.is_complete, args.source or None
+            )
         ],
         list(_notes(service, operation, entry, counts)),
         render_cutoff(counts.cutoff or {}) if has_cutoff else None,
@@ -124,17 +126,20 @@ async def _count(service: QueueService, queue: str, args: PreviewRequest) -> Cou
     return await service.previews.count(Request(queue, args.operation, wanted, args.to))
 
 
-def _amounts(operation: str, counts: Counter[str], is_complete: bool) -> Iterator[tuple[Kind, str]]:
+def _amounts(
+    operation: str, counts: Counter[str], is_complete: bool, source: str | None
+) -> Iterator[tuple[Kind, str]]:
     """Yield each kind that has a count, with a text such as "3 dead letters"."""
     bound = "" if is_complete else "at least "
     for kind, noun in (_NOUNS | _OWN_NOUNS.get(operation, {})).items():
         if count := counts[kind]:
-            yield kind, f"{bound}{count:,} {noun.format(s='s' * (count != 1))}"
+            others = "other queues" if source is None else source
+            yield kind, f"{bound}{count:,} {noun.format(s='s' * (count != 1), others=others)}"
 
 
-def _effect(operation: str, counts: Counts) -> str:
+def _effect(operation: str, counts: Counts, source: str | None) -> str:
     verb = _VERBS.get(operation, "deletes")
-    texts = [text for _, text in _amounts(operation, counts.changed, counts.is_complete)]
+    texts = [text for _, text in _amounts(operation, counts.changed, counts.is_complete, source)]
     if operation == "delete":
         texts.insert(0, "the queue with its settings")
     if not texts and not counts.is_complete:
@@ -147,6 +152,12 @@ def _notes(
     service: QueueService, operation: str, entry: QueueEntry, counts: Counts
 ) -> Iterator[str]:
     settings = entry.settings
+    if counts.has_workflows and operation != "redrive" and any(counts.changed.values()):
+        cleanup = "and cleans up" if operation == "cancel" else "without cleaning up"
+        yield (
+            f"A workflow's run among them cancels its children in all queues, {cleanup}. A child "
+            "among them counts as failed in its parent."
+        )
     if operation == "cancel":
         # A retry can be a new message, so a cutoff would let the counted tasks escape.
         yield "It also cancels the tasks that match by the time you confirm."

@@ -7,7 +7,7 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from dss.base.errors import Invalid, RemoteError, TooLarge
+from dss.base.errors import Conflict, Invalid, RemoteError, TooLarge
 from dss.base.limits import NAME_BYTES_MAX, SCHEDULE_BYTES_MAX, SCHEDULES_PAGE_MAX
 from dss.base.names import size_if_too_long
 from dss.base.task_formats import OUTBOX_HEADER, OUTBOX_HOLD_HEADER
@@ -85,6 +85,10 @@ class RunScheduleRequest(ScheduleRequest, forbid_unknown_fields=True):
 
     request_id: DedupId | None = None
     """The message's `dedup_id`, which makes a retry safe. If null, every request sends a run."""
+    if_body_text: Annotated[str, msgspec.Meta(max_length=SCHEDULE_BYTES_MAX)] | None = None
+    """The schedule's `body_text` as the caller has read it. If it has changed, nothing is sent.
+    Null sends any body.
+    """
 
 
 class SchedulesRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -256,6 +260,9 @@ async def _delete(service: QueueService, queue: str, args: ScheduleRequest, _: o
 
 async def _run(service: QueueService, queue: str, args: RunScheduleRequest, _: object) -> Result:
     schedule = await service.schedules.get(await service.get(queue), args.name)
+    if args.if_body_text not in (None, schedule.template.message.body.decode(errors="replace")):
+        text = f"schedule {args.name!r} now has other arguments. Read it again, and check them"
+        raise Conflict("schedule_changed", text)
     item = replace(run_message(queue, schedule.template), dedup_id=args.request_id)
     [outcome] = await service.send(queue, [item])
     if outcome.status >= 400:

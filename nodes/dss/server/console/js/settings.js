@@ -6,7 +6,19 @@ import { code } from "./components.js";
 import { list } from "./format.js";
 import { html } from "./preact.js";
 
-const isSame = (a, b) => JSON.stringify(a ?? null) === JSON.stringify(b ?? null);
+const canonical = (value) =>
+  JSON.stringify(value ?? null, (_, part) =>
+    part?.constructor === Object
+      ? Object.entries(part)
+          .filter(([, field]) => field != null)
+          .sort()
+      : part,
+  );
+const isSame = (a, b) => canonical(a) === canonical(b);
+
+/** Returns the settings that differ from those shown, so that a save reverts nobody's change. */
+export const edited = (wanted, shown) =>
+  Object.fromEntries(Object.entries(wanted).filter(([name, value]) => !isSame(value, shown[name])));
 const specField = (setting) => setting.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
 
 /** Says who owns some settings, and where to change them. `format` renders a field or a command. */
@@ -42,8 +54,11 @@ export function ChangeSettings({ queue, label, title, names, dialog, changes, do
     if (owned.length === own.length) return { summary, isRefused: true };
     return { ...dialog(settings, isOwned), summary, data: { settings, isOwned } };
   }
+  // A dialog without fields shows no values, so it always sends its change.
+  const shownOf = (settings) => (dialog(settings, () => false).fields ? settings : {});
   async function run(values, { queues, data: { settings, isOwned } }) {
-    const wanted = Object.entries(changes(values, settings)).filter(([name]) => !isOwned(name));
+    const edits = edited(changes(values, settings), shownOf(settings));
+    const wanted = Object.entries(edits).filter(([name]) => !isOwned(name));
     const changed = await queues.patch(route, Object.fromEntries(wanted));
     // A controller may have taken over a setting since the dialog was opened.
     const kept = wanted.filter(([name]) => changed.managed?.settings.includes(name));

@@ -46,7 +46,7 @@ OPERATIONS: Final = {
         "The schedule's own runs stay as they are. It may be paused.",
         {200: Reply("The run is stored.", {"id": "01a3274f5c000" + 19 * "e", "duplicate": False})},
         request=_NAME,
-        errors=_UNKNOWN,
+        errors=_UNKNOWN | {409: "`schedule_changed` or `feature_level`: nothing was sent."},
     ),
     "POST /v1/queues/{name}/schedule/delete": OperationDoc(
         "The runs that the schedule has already sent stay in the queue.",

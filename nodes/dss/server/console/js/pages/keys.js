@@ -7,6 +7,7 @@ import { duration, number, plural, shorten, withoutOverrides } from "../format.j
 import { html } from "../preact.js";
 import { loadPreview } from "../preview.js";
 import { link } from "../router.js";
+import { edited } from "../settings.js";
 import { causeOf, limitFields, limitsFrom, limitText } from "./limits.js";
 import { waitingCount } from "./queues.js";
 
@@ -57,10 +58,11 @@ export function PauseKey({ queue, name: key, isPaused }) {
 export function LimitKey({ queue, name: key }) {
   async function load() {
     const { items } = await queues.get(path`queues/${queue}/overrides`);
-    return { fields: limitFields(items.find((one) => one.key === key) ?? {}) };
+    const shown = items.find((one) => one.key === key) ?? {};
+    return { fields: limitFields(shown), data: shown };
   }
-  async function run(values, { queues }) {
-    await queues.patch(keyRoute(queue), { key, ...limitsFrom(values) });
+  async function run(values, { queues, data: shown }) {
+    await queues.patch(keyRoute(queue), { key, ...edited(limitsFrom(values), shown) });
     return `Set the limits of ${keyText(key)}`;
   }
   const confirm = {

@@ -157,7 +157,8 @@ const workerActions = (schedule, extraRuns) =>
 function storedActions(schedule, extraRuns) {
   const { queue, name, paused } = schedule;
   const route = path`queues/${queue}/schedule`;
-  const send = (queues, requestId) => queues.post(`${route}/run`, { name, request_id: requestId });
+  const send = (queues, requestId) =>
+    queues.post(`${route}/run`, { name, request_id: requestId, if_body_text: schedule.body_text });
   const [label, action, done] = paused
     ? ["Resume", "resume", "Resumed"]
     : ["Pause", "pause", "Paused"];

@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from enum import StrEnum
+from itertools import islice
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -69,6 +70,8 @@ class Counts(NamedTuple):
     kept: Counter[str]
     is_complete: bool = True
     cutoff: Cutoff | None = None
+    has_workflows: bool = False
+    """True if the changes may include runs or their children."""
 
 
 class _Part(msgspec.Struct, array_like=True):
@@ -78,6 +81,7 @@ class _Part(msgspec.Struct, array_like=True):
     kept: dict[str, int] = {}
     is_complete: bool = True
     bound: Bound | None = None
+    has_workflows: bool = False
 
 
 PREVIEW: Final = Method[tuple[Request, list[int]], dict[int, _Part]]("queue.preview")
@@ -109,6 +113,7 @@ class Previews:
             sum((Counter(part.kept) for part in parts.values()), Counter[str]()),
             all(part.is_complete for part in parts.values()),
             {partition: part.bound for partition, part in parts.items() if part.bound},
+            any(part.has_workflows for part in parts.values()),
         )
 
     async def _count_led(self, body: tuple[Request, list[int]]) -> dict[int, _Part]:
@@ -154,7 +159,15 @@ class _PartitionCount:
             await self._count_purge()
         else:
             await self._count_letters(index)
-        return _Part(dict(self._changed), dict(self._kept), self._is_complete, bound)
+        changed, kept = dict(self._changed), dict(self._kept)
+        return _Part(changed, kept, self._is_complete, bound, self._has_workflows())
+
+    def _has_workflows(self) -> bool:
+        """Return True if the queue has runs or children. Of many links, only some are checked."""
+        workflows, name = self._machine.workflows, self._queue.name
+        # A link's usage counts for the first of its queues.
+        links = map(workflows.links.get, islice(workflows.links.items, BATCH_ITEMS_MAX))
+        return name in workflows.usages.queues or any(one and one.has_queue(name) for one in links)
 
     def _count_contents(self) -> None:
         queue, changed = self._queue, self._changed

@@ -17,9 +17,10 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.base.errors import DssError
+from dss.base.journals import PARENT_HEADER
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.task_formats import NOTICE_HEADER
-from dss.base.task_ids import ID_HEADER, KIND_HEADER, fitting_name, parse_kind, task_key
+from dss.base.task_ids import ID_HEADER, KIND_HEADER, WORKFLOW, fitting_name, parse_kind, task_key
 from dss.base.task_states import UNFINISHED, TaskState
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import HoldDeliveries
@@ -117,12 +118,14 @@ class BulkCancellation:
         clock = asyncio.get_running_loop().time
         until_s = clock() + COUNT_S
         found = Counter[str]()
+        has_workflows = False
         async for matches in self._matches(until_s):
             for item in matches:
                 found[Kind.LEASED if _is_running(item) else Kind.WAITING] += 1
+                has_workflows = has_workflows or _belongs_to_workflow(item)
                 if item.state == "leased":
                     self._marked[item.partition, item.sequence] = None
-        return Counts(found, Counter(), self._has_read_all)
+        return Counts(found, Counter(), self._has_read_all, has_workflows=has_workflows)
 
     async def _keep_hold(self) -> None:
         """Place the hold, or renew it when that is due. Call this before each step."""
@@ -281,6 +284,12 @@ class BulkCancellation:
         if failure := await self._notifier.notify(item.id, steps, self._rights, retry_s):
             tally.not_notified += 1
             tally.not_notified_reason = tally.not_notified_reason or failure
+
+
+def _belongs_to_workflow(item: PeekedItem) -> bool:
+    headers = item.headers or {}
+    kind = parse_kind(headers.get(KIND_HEADER, ""))
+    return PARENT_HEADER in headers or (kind is not None and kind.framework == WORKFLOW)
 
 
 def _is_running(item: PeekedItem) -> bool:
