@@ -295,7 +295,8 @@ class Capacity:
 def record_memory_budget(resources: Resources) -> int:
     """Return the memory that a node reserves for ended records."""
     share = int(RECORD_MEMORY_SHARE * resources.memory_limit)
-    return min(share, resources.state_budget // RECORD_DIVISOR)
+    buffers = log_budget(resources.memory_limit) // PAYLOAD_BUFFER_DIVISOR
+    return min(share, max(STATE_BYTES_MIN, resources.state_budget - buffers) // RECORD_DIVISOR)
 
 
 def _largest(sizes: Counter[str]) -> str:

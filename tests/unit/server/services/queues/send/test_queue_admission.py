@@ -125,7 +125,7 @@ def test_index_of_spilled_messages_fills_the_memory__sends_are_refused(monkeypat
     async def scenario(world, services):
         world.spills = True
         count, refusal = await fill(services[0], message=SMALL)
-        assert 17 <= count <= 19, "128 MiB leave 19 MiB for the index, and 13 for records"
+        assert 19 <= count <= 21, "128 MiB leave 21 MiB for the index, and 11 for records"
         assert (refusal["resource"], refusal["largest_queue"]) == ("memory", "jobs")
         assert (await send(services[0], "other", SMALL)).status == 200
 
