@@ -70,6 +70,7 @@ task history TEXT
 task cancel TEXT --name TEXT-other --yes
 task cancel TEXT TEXT --wait 0
 task rerun TEXT TEXT
+task signal TEXT TEXT TEXT 1
 queue run-now TEXT TEXT
 queue cancel TEXT TEXT
 queue withdraw TEXT TEXT
