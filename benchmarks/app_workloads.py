@@ -162,6 +162,43 @@ def _locks(servers: Servers, stack: ExitStack) -> list[AppWorkload]:
     return [Calls(name, "lock", "lock", 1, partial(cycle, lock)) for name, lock in locks.items()]
 
 
+def _cache_writes(servers: Servers, stack: ExitStack) -> list[AppWorkload]:
+    cache = stack.enter_context(sync.connect(servers.dss)).cache
+    peer = stack.enter_context(redis.from_url(servers.redis))
+
+    def write(set_value: Callable[[str, str], object], n: int) -> None:
+        set_value(KEYS[n % len(KEYS)], VALUE)
+
+    setters = {"dss": partial(cache.set, ttl=3_600), "redis": partial(peer.set, ex=3_600)}
+    return [
+        Calls(system, "write", "cache write", 1, partial(write, set_value))
+        for system, set_value in setters.items()
+    ]
+
+
+def _messages(servers: Servers, stack: ExitStack) -> list[AppWorkload]:
+    queue = stack.enter_context(sync.connect(servers.dss)).queue("cycled")
+    queue.create()
+    peer: Any = stack.enter_context(redis.from_url(servers.redis))
+    peer.xgroup_create(queue.name, "group", mkstream=True)
+
+    def on_dss(n: int) -> None:
+        queue.send(VALUE)
+        [message] = queue.receive()
+        queue.ack(message)
+
+    def on_redis(n: int) -> None:
+        peer.xadd(queue.name, {"body": VALUE})
+        [(_, [(entry_id, _)])] = peer.xreadgroup("group", "consumer", {queue.name: ">"}, count=1)
+        peer.xack(queue.name, "group", entry_id)
+
+    cycles = {"dss": on_dss, "redis": on_redis}
+    return [
+        Calls(system, "message", "send, receive and ack", 1, cycle)
+        for system, cycle in cycles.items()
+    ]
+
+
 class _DramatiqTasks(AppWorkload):
     """A Dramatiq worker with its default number of threads, which drains a backlog of tasks.
 
@@ -293,6 +330,8 @@ class Application(NamedTuple):
 APPLICATIONS = {
     "django": Application(("cache",), _django),
     "lock": Application(("lock",), _locks),
+    "write": Application(("cache",), _cache_writes),
+    "message": Application(("lock", "queue"), _messages),
     "dramatiq": Application(("lock", "queue"), _dramatiq),
     "celery": Application(("lock", "queue", "cache"), _celery),
 }

@@ -1,9 +1,10 @@
 """Benchmark blocking applications on DSS beside the same applications on one Redis.
 
-The applications use Django's cache, a lock, Dramatiq and Celery through their public APIs, with
+The applications use the public APIs of the blocking SDK, Django's cache, Dramatiq and Celery, with
 400-byte values. Redis runs with `appendfsync always`, and is also the backing store of DSS's cache.
-DSS has three lock nodes, three queue nodes and two cache nodes. A missed performance goal does not
-change the exit code, because the results depend on the machine's load.
+DSS has three lock nodes, three queue nodes and two cache nodes. With --serve, it is one process
+with its cache in SQLite. A missed performance goal does not change the exit code, because the
+results depend on the machine's load.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import cli, goals, queue_redis, report
+from benchmarks import cli, goals, queue_redis, report, serve
 from benchmarks.app_workloads import APPLICATIONS, AppWorkload, Servers
 from benchmarks.goals import Goal
 from benchmarks.measure import WARM_UP_S, Workload
@@ -35,6 +36,8 @@ RATIOS = (
     ("Django cache.get_many of 20", "dss-get-many-1", "redis-get-many-1", 1.2, 0.8),
     ("Django cache.set", "dss-set-1", "redis-set-1", 0.7, 0.4),
     ("lock, acquire and release", "dss-lock-1", "redis-lock-1", 0.7, 0.5),
+    ("cache write", "dss-write-1", "redis-write-1", 0.9, 0.55),
+    ("send, receive and ack", "dss-message-1", "redis-message-1", 0.9, 0.55),
     ("Dramatiq, send", "dss-send-1", "redis-send-1", 0.6, 0.4),
     ("Dramatiq, tasks processed", "dss-dramatiq-8", "redis-dramatiq-8", 1.5, 1.0),
     ("Celery prefork, tasks processed", "dss-celery-2", "redis-celery-2", 1.3, 0.9),
@@ -49,8 +52,9 @@ console = Console()
 def main() -> int:
     parser = cli.new_parser("benchmarks.apps", __doc__, seconds=0.75, rounds=11, output=RESULTS)
     cli.add_choices(parser, "--only", APPLICATIONS, "applications to run")
+    parser.add_argument("--serve", action="store_true", help="use `dss serve`, not a cluster")
     arguments = parser.parse_args()
-    run = Run(arguments.seconds, arguments.rounds)
+    run = Run(arguments.seconds, arguments.rounds, is_one_process=arguments.serve)
     try:
         with ExitStack() as stack:
             run.measure(arguments.only, stack)
@@ -62,7 +66,8 @@ def main() -> int:
 class Run:
     """One run of the benchmark, and its results so far."""
 
-    def __init__(self, seconds: float, rounds: int) -> None:
+    def __init__(self, seconds: float, rounds: int, *, is_one_process: bool = False) -> None:
+        self._is_one_process = is_one_process
         self._seconds = seconds
         self._rounds = rounds
         self._load_before = report.warn_if_busy(console)
@@ -97,6 +102,10 @@ class Run:
         redis = queue_redis.Servers(binary, folder)
         stack.callback(redis.stop)
         asyncio.run(redis.ready())
+        if self._is_one_process:
+            server = stack.enter_context(serve.running(folder / "serve"))
+            self._server_pids = [redis.nodes[0].pid, server.pid]
+            return Servers([server.url], redis.address, folder)
         lock, queue, cache = (count * (role in roles) for role, count in NODE_COUNTS.items())
         nodes = NodeProcesses(folder, (lock, queue, cache), {"MEMORY_URL": redis.address})
         stack.callback(nodes.stop)

@@ -148,7 +148,7 @@ async def run(arguments: argparse.Namespace) -> None:
         for title, (load, backlog) in TENANT_LOADS.items() if "fair" in arguments.only else ():
             fair = replace(load, queue=f"fair-{load.queue}", fair=True)
             ratio = await throughput_ratio([(system, fair), (system, load)], backlog, arguments)
-            found.append(Goal(f"fair / plain: {title}", ratio, 0.8, "x", floor=0.5))
+            found.append(Goal(f"fair / plain: {title}", ratio, 0.8, "x", floor=0.6))
         if "tenant" in arguments.only:
             found.append(await tenant_goal(client, arguments.backlog))
     workloads = list(system.workloads.values())

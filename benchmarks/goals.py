@@ -50,7 +50,7 @@ class Goal:
 RATIOS = (
     ("64 in flight, raw stream / etcd v3lock", "stream-64", "etcd-64", 10.0, 7.0),
     ("64 in flight, raw stream / PySyncObj tuned (no fsync)", "stream-64", "pysync-64", 4.0, None),
-    ("64 in flight, HTTP / etcd v3lock", "http-64", "etcd-64", 1.5, None),
+    ("64 in flight, HTTP / etcd v3lock", "http-64", "etcd-64", 3.0, 1.7),
     ("1 in flight, raw stream / etcd v3lock", "stream-1", "etcd-1", 3.0, 2.5),
     (
         "hand-offs, 16 on one lock, raw stream / etcd v3lock",

@@ -9,6 +9,9 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import NamedTuple
 
 import psutil
@@ -28,26 +31,38 @@ class Round(NamedTuple):
     cpu_percent: float
 
 
+class Server(NamedTuple):
+    url: str
+    pid: int
+
+
+@contextmanager
+def running(directory: Path) -> Iterator[Server]:
+    """Run `dss serve` with its data in `directory`. The block starts once the server is ready."""
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    command = [sys.executable, "-m", "dss.cli.main", "serve", f"--data-dir={directory}"]
+    env = clean_environment() | {"LOG_LEVEL": "warning"}
+    with subprocess.Popen([*command, f"--port={port}"], env=env) as process:
+        try:
+            while request("GET", f"{url}/readyz").status != 200:
+                if process.poll() is not None:
+                    raise SystemExit(f"dss serve exited with {process.returncode}")
+                time.sleep(POLL_S)
+            yield Server(url, process.pid)
+        finally:
+            process.terminate()
+
+
 def measure(idle_s: float) -> Round:
     """Start a server on an empty data directory, and watch it idle for `idle_s` seconds."""
-    port = free_port()
-    with tempfile.TemporaryDirectory() as directory:
-        command = [sys.executable, "-m", "dss.cli.main", "serve", f"--data-dir={directory}"]
-        env = clean_environment() | {"LOG_LEVEL": "warning"}
-        began_s = time.monotonic()
-        with subprocess.Popen([*command, f"--port={port}"], env=env) as server:
-            try:
-                while request("GET", f"http://127.0.0.1:{port}/readyz").status != 200:
-                    if server.poll() is not None:
-                        raise SystemExit(f"dss serve exited with {server.returncode}")
-                    time.sleep(POLL_S)
-                ready_s = time.monotonic() - began_s
-                time.sleep(SETTLE_S)
-                process = psutil.Process(server.pid)
-                cpu_percent = process.cpu_percent(idle_s)
-                return Round(ready_s, process.memory_info().rss / 2**20, cpu_percent)
-            finally:
-                server.terminate()
+    began_s = time.monotonic()
+    with tempfile.TemporaryDirectory() as directory, running(Path(directory)) as server:
+        ready_s = time.monotonic() - began_s
+        time.sleep(SETTLE_S)
+        process = psutil.Process(server.pid)
+        cpu_percent = process.cpu_percent(idle_s)
+        return Round(ready_s, process.memory_info().rss / 2**20, cpu_percent)
 
 
 def main() -> None:
