@@ -17,6 +17,7 @@ from dss.base import error_text
 from dss.base.compact_encoding import sent_ids
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
+from dss.client.affinity import to_io_thread
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, error_of
 from dss.client.transport.operations import QUEUE
@@ -155,6 +156,7 @@ async def _retry_failed(
             error = results[at].error
             if isinstance(error, Indeterminate):
                 unknown[at] = error
+        await to_io_thread()
         await asyncio.sleep(delay_s)
         retries += 1
         try:

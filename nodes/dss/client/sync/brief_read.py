@@ -20,7 +20,7 @@ from dss.client.sync.concurrency import waits_block_thread
 
 BRIEF_S_MAX: Final = 0.03
 """The longest wait, because the kernel rounds _TIMEOUT up to its own ticks of at most 10 ms."""
-NO_WAIT: Final[int] = getattr(socket, "MSG_DONTWAIT", 0)
+NO_WAIT: Final[int] = int(getattr(socket, "MSG_DONTWAIT", 0))
 """The flag that every other `send` and `recv` needs, because a reader's socket is blocking."""
 _TIMEOUT: Final = struct.pack("ll", 0, 5_000)
 """5 ms as a `struct timeval`. Most responses take less."""

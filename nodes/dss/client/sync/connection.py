@@ -174,7 +174,7 @@ class BlockingConnection(FrameParser):
         if idle_s < _FRESH_S:
             return True
         try:
-            self._socket.recv(1, socket.MSG_PEEK | NO_WAIT)
+            self._socket.recv(1, _socket.MSG_PEEK | NO_WAIT)
         except BlockingIOError:
             return True
         except OSError as error:

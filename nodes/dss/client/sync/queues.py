@@ -91,7 +91,7 @@ class Queue(Wrapper[queues.Queue]):
         self, *messages: Message | str, unstarted: bool = False, check: bool = True
     ) -> list[Result]:
         """Acknowledge messages (or receipts), which deletes them."""
-        return self._loop.run(self._inner.ack(*messages, unstarted=unstarted, check=check))
+        return self._loop.run_direct(self._inner.ack(*messages, unstarted=unstarted, check=check))
 
     def nack(
         self,
@@ -103,7 +103,7 @@ class Queue(Wrapper[queues.Queue]):
     ) -> list[Result]:
         """Report a failed attempt. Messages with attempts left are redelivered after `delay`."""
         reason = str(reason or "")  # an exception's `__str__` is the caller's code
-        return self._loop.run(
+        return self._loop.run_direct(
             self._inner.nack(*messages, delay=delay, reason=reason, report=report, check=check)
         )
 
@@ -117,7 +117,7 @@ class Queue(Wrapper[queues.Queue]):
     ) -> list[Result]:
         """Make the messages dead letters now, even if they have attempts left."""
         reason = str(reason or "")
-        return self._loop.run(
+        return self._loop.run_direct(
             self._inner.reject(
                 *messages, reason=reason, report=report, unstarted=unstarted, check=check
             )
@@ -127,14 +127,16 @@ class Queue(Wrapper[queues.Queue]):
         self, *messages: Message | str, unstarted: bool = False, check: bool = True
     ) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt."""
-        return self._loop.run(self._inner.release(*messages, unstarted=unstarted, check=check))
+        return self._loop.run_direct(
+            self._inner.release(*messages, unstarted=unstarted, check=check)
+        )
 
     def snooze(
         self, *messages: Message | str, delay: Delay, reason: str = "", check: bool = True
     ) -> list[Result]:
         """Redeliver messages after `delay`, as in `Snooze`, without using up an attempt."""
         reason = str(reason or "")
-        return self._loop.run(
+        return self._loop.run_direct(
             self._inner.snooze(*messages, delay=delay, reason=reason, check=check)
         )
 
@@ -142,7 +144,9 @@ class Queue(Wrapper[queues.Queue]):
         self, *messages: Message | str, visibility: Duration = LEASE_S, check: bool = True
     ) -> list[Result]:
         """Make the messages' leases end `visibility` seconds from now, which may shorten them."""
-        return self._loop.run(self._inner.extend(*messages, visibility=visibility, check=check))
+        return self._loop.run_direct(
+            self._inner.extend(*messages, visibility=visibility, check=check)
+        )
 
     def create(self, **settings: Unpack[QueueKeywords]) -> None:
         """Create the queue, or change the given settings and keep the others."""

@@ -178,6 +178,44 @@ def test_send__needs_no_io_thread_and_uses_the_streams_headers() -> None:
     with_node(scenario, token="secret", headers={"Host": "dss.test"})
 
 
+def with_warm_queue(scenario: Callable[[Node, sync.Client, Any], None]) -> None:
+    def warm(node: Node, client: sync.Client) -> None:
+        queue = client.queue("q")
+        wait_until(
+            "it is warm", lambda: queue.send(1) and sum(bool(p.idle) for p in pools(client)) > 1
+        )
+        node.ops.clear()
+        scenario(node, client, queue)
+
+    with_node(warm)
+
+
+def test_settlements__need_no_io_thread() -> None:
+    def scenario(node: Node, client: sync.Client, queue: Any) -> None:
+        snooze = partial(queue.snooze, delay=1)
+        calls = [queue.ack, queue.nack, queue.reject, queue.release, snooze, queue.extend]
+        node.faults = [(200, {"done": 2})] * len(calls)
+        with io_thread_stopped(client):
+            for settle in calls:
+                assert [(one.item, one.ok) for one in settle("a", "b")] == [
+                    ("a", True),
+                    ("b", True),
+                ]
+        assert node.ops == ["ack", "nack", "reject", "release", "release", "extend"]
+
+    with_warm_queue(scenario)
+
+
+def test_direct_ack_with_an_unavailable_partition__only_that_receipt_is_retried() -> None:
+    def scenario(node: Node, client: sync.Client, queue: Any) -> None:
+        refused = {"ok": False, "status": 503, "code": "unavailable", "message": "no leader"}
+        node.faults = [(200, {"results": [{"ok": True}, refused]}), (200, {"done": 1})]
+        assert [result.ok for result in queue.ack("a", "b")] == [True, True]
+        assert node.ops == ["ack", "ack"]
+
+    with_warm_queue(scenario)
+
+
 def test_tls__large_values_need_no_io_thread() -> None:
     def scenario(node: Node, client: sync.Client) -> None:
         with io_thread_stopped(client):
