@@ -26,6 +26,7 @@ from benchmarks.processes import peak_rss_mib, precise_cpu_s
 from benchmarks.task_worker import TASK
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client import Queue, connect
+from tools.cluster.local import LocalCluster
 
 RESULTS = Path(__file__).parent / "results" / "task_history.json"
 TASKS_PER_S = 5_000
@@ -166,15 +167,15 @@ async def search_cost(http: Http, cluster: Cluster) -> SearchCost:
     return SearchCost(perf_counter() - started, sum(map(precise_cpu_s, pids)) - cpu_before_s)
 
 
-async def fill_history(cluster: Cluster) -> None:
+async def fill_history(cluster: LocalCluster, count: int) -> None:
     async with connect(cluster.endpoints()) as client:
         queue = client.queue("tasks")
-        await queue.create(history=HISTORY_S, max_length=SEARCHED_TASKS)
-        await fill(queue, SEARCHED_TASKS)
+        await queue.create(history=HISTORY_S, max_length=count)
+        await fill(queue, count)
         while messages := await queue.receive(BATCH_ITEMS_MAX):
             await queue.ack(*messages)
-        if (kept := (await queue.stats())["history"]) != SEARCHED_TASKS:
-            raise RuntimeError(f"the history has {kept:,} of the {SEARCHED_TASKS:,} tasks")
+        if (kept := (await queue.stats())["history"]) != count:
+            raise RuntimeError(f"the history has {kept:,} of the {count:,} tasks")
 
 
 async def search_goals(arguments: argparse.Namespace) -> list[Goal]:
@@ -184,7 +185,7 @@ async def search_goals(arguments: argparse.Namespace) -> list[Goal]:
         stack.push_async_callback(http.close)
         clusters = [await stack.enter_async_context(cluster_of(each)) for each in checkouts]
         for cluster in clusters:
-            await fill_history(cluster)
+            await fill_history(cluster, SEARCHED_TASKS)
         rounds = []
         for _ in range(arguments.rounds):
             rounds.append([await search_cost(http, cluster) for cluster in clusters])
