@@ -255,8 +255,8 @@ STREAM_WATCHES_MAX: Final = 10_000
 for 100,000. Further sessions learn of their expiry or a force-release from their next keepalive.
 """
 EVENT_STREAMS_MAX: Final = 1_000
-"""The number of lock event subscriptions on a node (`locks:events`, or `events` on a stream). Each
-one is checked after every change to a lock.
+"""The number of lock event subscriptions on a node (`locks:events`, or `events` on a stream). One
+change to a lock may have to be sent to all of them.
 """
 STREAM_EVENTS_MAX: Final = 16
 """The number of lock event subscriptions on one WebSocket stream. Each selects locks by prefix, so

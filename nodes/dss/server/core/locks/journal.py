@@ -35,6 +35,12 @@ The lock name is empty if the whole session was lost.
 """
 
 
+def lock_name(event: JournalEvent) -> str:
+    if isinstance(event, Hold):
+        return event.name
+    return event[0].name if len(event) == 1 else event[1]
+
+
 class Journal:
     """Recent lock events, and the ended sessions and revoked locks not yet reported to clients.
 

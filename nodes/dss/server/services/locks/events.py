@@ -14,10 +14,11 @@ from dss.base.limits import EVENT_STREAMS_MAX, SESSIONS_MAX, STREAM_WATCHES_MAX
 from dss.base.session_ids import displayed_owner
 from dss.server.core.locks.commands import EVERY_NAME
 from dss.server.core.locks.history import Hold
-from dss.server.core.locks.journal import WAITING, JournalEvent, Loss
+from dss.server.core.locks.journal import WAITING, JournalEvent, Loss, lock_name
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.locks.state import format_label
 from dss.server.engine.ports import Consensus
+from dss.server.services.locks.idle_streams import IdleStreams
 from dss.server.services.locks.reads import lock_machine
 
 EVENTS_PER_BATCH: Final = 500
@@ -51,7 +52,7 @@ class LockEvents:
         """The number of the last lock event that was scanned for `lock_granted` notifications."""
         self._resets = 0
         self._streams = 0
-        self._change: asyncio.Future[None] | None = None
+        self._idle = IdleStreams()
         self.stopped = False
 
     def start(self) -> None:
@@ -60,7 +61,7 @@ class LockEvents:
     def stop(self) -> None:
         """End all event streams."""
         self.stopped = True
-        self._wake()
+        self._idle.wake_all()
 
     # --- session watchers ---------------------------------------------------------------
 
@@ -115,8 +116,8 @@ class LockEvents:
             self._push_grants(machine, touched)
         for watcher in touched:
             watcher.flush()
-        if self._change is not None:
-            self._wake()
+        if self._idle.by_prefix:
+            self._idle.scan(journal)
 
     def _push_loss(self, loss: Loss, touched: dict[Watcher, None]) -> None:
         session, name, token, owner, reason = loss
@@ -214,9 +215,9 @@ class LockEvents:
         log_ms = self._consensus.log_ms(LOCK_GROUP)
         batch = journal.since(number, EVENTS_PER_BATCH)
         for index, entry in enumerate(batch, start=number + 1):
-            event = render_event(index, entry, log_ms)
-            if event["name"].startswith(prefix) and event["name"].startswith(within):
-                found.append(event)
+            name = lock_name(entry)
+            if name.startswith(prefix) and name.startswith(within):
+                found.append(render_event(index, entry, log_ms))
         return number + len(batch), found
 
     async def follow(
@@ -231,7 +232,6 @@ class LockEvents:
         loop = asyncio.get_running_loop()
         quiet_until = loop.time() + quiet_s
         while not self.stopped:
-            before = number
             number, found = self.since(number, prefix, within)
             if found:
                 yield number, found
@@ -242,21 +242,12 @@ class LockEvents:
                 # Report progress even without a match, so a resuming client has less to skip.
                 yield number, found
                 quiet_until = loop.time() + quiet_s
-            if number == before:
-                await self.next_change(max(0.0, quiet_until - loop.time()))
+            # More events may have arrived while the caller was sending a batch.
+            if number >= self.newest and not self.stopped:
+                timeout_s = max(0.0, quiet_until - loop.time())
+                number = max(number, await self._idle.wait(prefix, self.newest, timeout_s))
             elif not found:
                 await asyncio.sleep(0)
-
-    async def next_change(self, timeout_s: float) -> None:
-        """Wait until more log entries are applied or the service stops, for at most `timeout_s`."""
-        if self._change is None:
-            self._change = asyncio.get_running_loop().create_future()
-        await asyncio.wait((self._change,), timeout=timeout_s)
-
-    def _wake(self) -> None:
-        change, self._change = self._change, None
-        if change is not None and not change.done():
-            change.set_result(None)
 
 
 def render_event(index: int, entry: JournalEvent, log_ms: int) -> dict[str, Any]:

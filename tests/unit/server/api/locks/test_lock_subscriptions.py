@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp import WSMsgType
 
+from dss.base.ids import LOCK_GROUP
 from dss.base.websocket import BINARY, WebSocketConnection, frame
 from dss.server.api.common import stream
 from dss.server.api.common.stream import StreamConnection
@@ -28,6 +29,7 @@ from helpers.in_process.lock_server import (
     session_of,
     unpack,
 )
+from helpers.instant_timers import instant
 from helpers.waiting import until
 
 
@@ -321,3 +323,56 @@ def test_client_that_never_reads__is_disconnected_with_little_buffered(monkeypat
         assert max(unread) < 2 * module.STREAM_EVENTS_UNREAD_BYTES
 
     run()
+
+
+async def idle_subscriptions(prefixes):
+    """Return a consensus, and the sink of a subscription for each prefix, once all wait."""
+    consensus = FakeConsensus()
+    events = LockEvents(consensus)
+    events.start()
+    subscriptions, sinks = Subscriptions(events), [ListSink() for _ in prefixes]
+    for sink, prefix in zip(sinks, prefixes, strict=True):
+        subscriptions.handle(sink, 1, FollowEvents(prefix=prefix))
+    await consensus.call(LOCK_GROUP, SessionCreate(10_000, "", sid(1)))
+    await asyncio.sleep(0.01)
+    return consensus, sinks
+
+
+def pushed_events(sink):
+    return [(event["index"], event["event"]) for body in sink.pushed for event in body["events"]]
+
+
+@instant
+async def test_lock_event__is_examined_only_by_the_subscriptions_that_match_it(monkeypatch):
+    consensus, sinks = await idle_subscriptions(["", "b", "b/7", *(f"a/{n}" for n in range(50))])
+    prefixes, since = set(), LockEvents.since
+
+    def noting(self, number, prefix, within):
+        prefixes.add(prefix)
+        return since(self, number, prefix, within)
+
+    monkeypatch.setattr(LockEvents, "since", noting)
+    for name in ("c", "b/1", "b/70"):
+        await consensus.call(LOCK_GROUP, Acquire(sid(1), name))
+    await until(lambda: sinks[2].pushed)
+    assert prefixes == {"", "b", "b/7"}
+    granted = [(1, "granted"), (2, "granted"), (3, "granted")]
+    assert list(map(pushed_events, sinks[:4])) == [granted, granted[1:], granted[2:], []]
+
+
+@instant
+async def test_idle_subscription__gets_a_gap_only_if_its_node_has_skipped_events(monkeypatch):
+    monkeypatch.setattr("dss.server.core.locks.journal.EVENTS_MAX", 2)
+    consensus, [sink] = await idle_subscriptions(["a"])
+    journal = consensus.lock_machine.journal
+    for number in range(10):
+        await consensus.call(LOCK_GROUP, Acquire(sid(1), f"other/{number}"))
+        journal.trim()
+        await asyncio.sleep(0.001)
+    await consensus.call(LOCK_GROUP, Acquire(sid(1), "a"))
+    await until(lambda: sink.pushed)
+    await asyncio.sleep(0.01)
+    journal.reset(20)
+    await consensus.call(LOCK_GROUP, Acquire(sid(1), "other"))
+    await until(lambda: len(sink.pushed) == 2)
+    assert pushed_events(sink) == [(11, "granted"), (20, "gap")]
