@@ -330,6 +330,7 @@ class QueueMachine(Restores, Schedules, Children, Receives, Parents, Retention, 
 
     def _install(self, fresh: QueueMachine) -> None:
         swap_state(self, fresh, _REPLACED)
+        self.definition_changes += 1
         task_snapshots.finish_loading(self.records, replaced=fresh.records)
 
     def _load(self, data: SnapshotData, replaced: RecordStore) -> None:
@@ -765,6 +766,7 @@ class QueueMachine(Restores, Schedules, Children, Receives, Parents, Retention, 
         new = msgspec.structs.replace(command.settings, ordered=ordered, fair=fair)
         self._totals.overhead -= queue.overhead
         queue.define(queue.name, queue.incarnation, command.version, new)
+        self.definition_changes += 1
         self._totals.overhead += queue.overhead
         may_skip = queue.counters == _UNUSED and self.level >= INSTALLATION_LEVEL
         if old.dedup_window_ms != new.dedup_window_ms and not may_skip:
@@ -828,6 +830,7 @@ class QueueMachine(Restores, Schedules, Children, Receives, Parents, Retention, 
         self.schedules.remove_queue(queue.name)
         self._totals.overhead -= queue.overhead
         del self._queues[queue.name]
+        self.definition_changes += 1
         self._schedule_refill(queue.name)
         self._in_use.pop(queue.name, None)
         self._became_ready.pop(queue.name, None)

@@ -100,6 +100,8 @@ class Partition:
         self._token = 0
         """The newest delivery's fencing token. All queues of the partition share this counter."""
         self._queues: dict[str, Queue] = {}
+        self.definition_changes = 0
+        """Grows whenever a queue is added, changed or deleted. Not replicated."""
         self._in_use: dict[str, Queue] = {}
         """The queues that hold anything, and those that were emptied since the last `shrink`.
         Every partition has every queue, so periodic work visits only these. Not replicated.
@@ -169,6 +171,7 @@ class Partition:
     ) -> Queue:
         queue = Queue(name, incarnation, version, settings)
         self._queues[queue.name] = queue
+        self.definition_changes += 1
         self._totals.overhead += queue.overhead
         return queue
 

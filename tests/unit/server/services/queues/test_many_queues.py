@@ -6,7 +6,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dss.base.ids import META_GROUP
 from dss.server.core.metadata.commands import PutQueue
-from dss.server.core.queues.commands import Message
+from dss.server.core.queues.commands import Drop, Message, QueueSettings
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.observe import metrics as observe_metrics
 from dss.server.services.queues import metrics
@@ -98,5 +98,46 @@ def test_scrape_of_many_queues__is_rendered_in_steps_with_one_header_per_metric(
         [family] = [each for each in families if each.name == "dss_queue_messages"]
         ready = {s.labels["queue"]: s.value for s in family.samples if s.labels["state"] == "ready"}
         assert ready == dict.fromkeys(NAMES, 0) | {NAMES[-1]: 1}
+
+    run_with_many_queues(scenario)
+
+
+def count_scans(monkeypatch):
+    """Return a list that gets an item whenever all queues of a partition are listed."""
+    scans, original = [], QueueMachine.queues
+    monkeypatch.setattr(QueueMachine, "queues", lambda self: scans.append(self) or original(self))
+    return scans
+
+
+def test_unchanged_queues__are_not_compared_again_until_a_partition_changes(monkeypatch):
+    monkeypatch.setattr(reconcile, "INTERVAL_S", 0.01)
+
+    async def scenario(world, service):
+        await create_queues(world, service)
+        await asyncio.sleep(0.1)
+        scans = count_scans(monkeypatch)
+        await asyncio.sleep(0.1)
+        assert not scans
+        machine = service.partitions.machines[0]
+        incarnation, _ = machine.configured(NAMES[0])
+        await service.partitions.submit(0, Drop(NAMES[0], incarnation))
+        await until(lambda: machine.drops and machine.configured(NAMES[0]))
+
+    run_with_many_queues(scenario)
+
+
+def test_series_of_changes__shares_comparisons_and_is_reconciled_afterwards(monkeypatch):
+    monkeypatch.setattr(reconcile, "INTERVAL_S", 3_600)
+    monkeypatch.setattr(reconcile, "QUEUES_PER_S", 2 * len(NAMES))
+
+    async def scenario(world, service):
+        await create_queues(world, service)
+        scans = count_scans(monkeypatch)
+        for name in NAMES[:10]:
+            await service.put(name, QueueSettings(max_length=5))
+        assert len(scans) < 10 * PARTITIONS
+        world.apply(META_GROUP, [PutQueue("missed")])
+        machines = service.partitions.machines.values()
+        await until(lambda: all(machine.configured("missed") for machine in machines))
 
     run_with_many_queues(scenario)

@@ -8,6 +8,9 @@ queue, the lock nodes' data was reverted, and this node stops to protect the que
 
 A partition refuses to create a queue that it may have dropped, because the leader's metadata could
 be outdated. The leader then refreshes its metadata, and retries if the queue still exists.
+
+A comparison reads every queue of every partition. It is therefore skipped while neither side has
+changed, and a series of changes shares one (QUEUES_PER_S).
 """
 
 import asyncio
@@ -16,6 +19,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import islice
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from dss.base.errors import ConfigProblem
 from dss.base.tasks import TaskSet, supervised
@@ -31,6 +35,13 @@ INTERVAL_S: Final = 5.0
 """How often the partitions are reconciled if neither the metadata nor a leadership changes."""
 COMMANDS_MAX: Final = 100
 """The most commands that are in flight for one partition."""
+QUEUES_PER_S: Final = 500
+"""Changes of the metadata start comparisons of at most this many queues per second. Otherwise the
+time for creating many queues would be quadratic.
+"""
+
+_Versions = tuple[int, int]
+"""The version of the metadata, and a partition's `definition_changes`."""
 
 
 class Reconciler:
@@ -43,15 +54,34 @@ class Reconciler:
         self._in_flight: dict[int, asyncio.Future[list[Result]]] = {}
         self._known_drops: dict[int, int] = {}
         """`Configure.drops` for each partition."""
+        self._reconciled = WeakKeyDictionary[QueueMachine, _Versions]()
+        """When each partition last needed no command."""
+        self._known = WeakKeyDictionary[QueueMachine, _Versions]()
+        """When each partition last had no queue that the metadata does not know."""
+        self._paused_until_s = 0.0
         self._tasks = TaskSet()
 
     def start(self) -> None:
-        self._view.on_change(self._due.set)
+        self._view.on_change(self._schedule)
         self._partitions.on_lead = self._due.set
         self._tasks.spawn(self._run())
 
     def stop(self) -> None:
         self._tasks.cancel()
+
+    def _schedule(self) -> None:
+        """Start a pass now, or after a pause if the previous change has just started one."""
+        if not self._tasks.is_running("pause"):
+            self._tasks.spawn(self._start_after_pause(), "pause")
+
+    async def _start_after_pause(self) -> None:
+        clock = asyncio.get_running_loop().time
+        await asyncio.sleep(self._paused_until_s - clock())
+        self._paused_until_s = clock() + len(self._view.queues) / QUEUES_PER_S
+        self._due.set()
+
+    def _versions(self, machine: QueueMachine) -> _Versions:
+        return self._view.version, machine.definition_changes
 
     @supervised
     async def _run(self) -> None:
@@ -70,8 +100,13 @@ class Reconciler:
     async def _check_unknown_queues(self) -> None:
         view, suspects = self._view, set()
         for machine in list(self._partitions.machines.values()) if view.is_current else ():
+            if self._known.get(machine) == self._versions(machine):
+                continue
             here = ((name, numbers[0]) for name, numbers in machine.queues().items())
-            suspects |= {queue for queue in here if is_unknown(view.state, view.queues, *queue)}
+            if unknown := {queue for queue in here if is_unknown(view.state, view.queues, *queue)}:
+                suspects |= unknown
+            else:
+                self._known[machine] = self._versions(machine)
             await asyncio.sleep(0)
         # This node's copy of the metadata may merely be older than the queue.
         if suspects and await view.refresh():
@@ -89,11 +124,15 @@ class Reconciler:
 
     def _reconcile(self, partition: int) -> None:
         view, machine = self._view, self._partitions.machines[partition]
+        if self._reconciled.get(machine) == self._versions(machine):
+            return
         drops = self._known_drops.get(partition, 0)
         commands = islice(reconcile_commands(view.state, view.queues, machine, drops), COMMANDS_MAX)
         if pending := [self._partitions.submit(partition, command) for command in commands]:
             results = self._in_flight[partition] = asyncio.gather(*pending)
             results.add_done_callback(partial(self._on_done, partition))
+        else:
+            self._reconciled[machine] = self._versions(machine)
 
     def _on_done(self, partition: int, results: asyncio.Future[list[Result]]) -> None:
         """Continue with the partition's remaining commands, unless it has refused all of these."""
@@ -102,7 +141,10 @@ class Reconciler:
             return
         statuses = {status for status, _ in results.result()}
         if min(statuses) < 400:
-            self._due.set()
+            if len(results.result()) == COMMANDS_MAX:
+                self._due.set()
+            else:
+                self._schedule()  # The metadata may have changed while the commands were in flight.
         if 404 in statuses and not self._tasks.is_running("drops"):
             self._tasks.spawn(self._learn_drops(), "drops")
 
