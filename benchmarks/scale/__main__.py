@@ -5,6 +5,7 @@ The cost of one operation should stay the same, and that of all operations shoul
 
 import argparse
 import asyncio
+import gc
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -41,7 +42,7 @@ SCENARIOS: Final = {
 type Rows = dict[str, dict[int, Cost]]
 """The costs of each step, by size."""
 
-console = Console()
+console = Console(emoji=False)
 
 
 def measure(scenario: Scenario, size: int, idle_s: float, rows: Rows) -> None:
@@ -50,8 +51,11 @@ def measure(scenario: Scenario, size: int, idle_s: float, rows: Rows) -> None:
         elapsed, nodes, client = map(milliseconds, cost)
         console.print(f"{size:,} {title}: {elapsed} ms, CPU {nodes} + {client}", highlight=False)
 
+    # This process stands for many, so its garbage collections would be far longer than theirs.
+    gc.disable()
     with running_cluster() as cluster:
         uvloop.run(asyncio.wait_for(scenario.run(Meter(cluster, idle_s, record), size), TIMEOUT_S))
+    gc.enable()
 
 
 def measure_memory(seconds: float, cores: float) -> list[memory.Sample]:

@@ -5,6 +5,7 @@ import resource
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import ceil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter, process_time
@@ -19,6 +20,7 @@ from tools.cluster.polling import wait_until
 
 NODE_MIB = 512
 """The memory limit of a queue node in the Compose file and on Kubernetes."""
+SETTLE_S = 0.5
 
 
 class Cost(NamedTuple):
@@ -84,8 +86,12 @@ class Meter:
         self._record(title, Cost(elapsed_s / count, nodes_s / count, client_s / count))
 
     async def settle(self) -> None:
-        """Let the background work of the last step end."""
-        await asyncio.sleep(self._idle_s / 5)
+        """Wait until the clients have ended their background work, or for an idle period."""
+        for _ in range(ceil(self._idle_s / SETTLE_S)):
+            before_s = process_time()
+            await asyncio.sleep(SETTLE_S)
+            if process_time() - before_s < SETTLE_S / 10:
+                return
 
     async def idle(self, title: str) -> None:
         """Record the CPU time of one second in which the scenario makes no requests."""
