@@ -11,6 +11,8 @@ from dss.client.queues.queue import requests_of
 from dss.server.api.common.auth import Guard
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.admin import peek
+from dss.server.services.queues.receive.consumers import Consumers
+from dss.server.services.queues.receive.workers import Workers
 from dss.server.services.queues.replicas import leader_reads
 from dss.server.services.queues.send import unique_tasks
 from dss.server.services.queues.tasks import attempts, lookups, upkeep
@@ -66,6 +68,40 @@ def test_life_of_a_task__each_step_has_its_state(settings):
             assert status["worker"] == "127.0.0.1"
 
     with_jobs(scenario, settings)
+
+
+def test_status_of_a_running_task__describes_only_its_worker_and_heeds_a_newer_heartbeat(
+    monkeypatch,
+):
+    async def scenario(jobs):
+        sent = await jobs.send()
+        running = delivery_of(await jobs.receive()) | {"running_ms": 5, "progress_json": "1"}
+        await jobs.beat(running=[running])
+        for number in range(20):
+            await jobs.beat(worker=f"other-{number}", running=[running | {"id": f"0-{number}"}])
+        described, original = [], Consumers.id_of
+        monkeypatch.setattr(Consumers, "id_of", lambda *a: described.append(a) or original(*a))
+        assert (await jobs.status(sent))["progress"] == 1
+        assert len(described) == 1
+        others, holders = [], Workers.holders
+
+        def noting(*args):
+            found = holders(*args)
+            others.extend(found.others)
+            return found
+
+        monkeypatch.setattr(Workers, "holders", noting)
+        assert ((await jobs.status(sent))["progress"], others) == (1, [])
+        await asyncio.sleep(0.05)
+        await jobs.post("heartbeat", 1, worker="w", framework="celery", slots=1)
+        assert "progress" not in await jobs.status(sent)
+        await jobs.beat(running=[running])
+        assert (await jobs.status(sent))["progress"] == 1
+        await jobs.beat()
+        await jobs.beat(worker="other-0", running=[running | {"progress_json": "2"}])
+        assert (await jobs.status(sent))["progress"] == 2
+
+    with_jobs(scenario)
 
 
 @both

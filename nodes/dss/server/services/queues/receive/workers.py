@@ -30,6 +30,7 @@ from dss.base.heartbeats import (
 from dss.base.limits import MIB
 from dss.base.tasks import TaskSet
 from dss.server.common.internal_limits import CONSUMERS_MAX
+from dss.server.core.queues.receipts import parse_id
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.receive.consumers import Client, Consumer, Consumers
 from dss.server.transport.ports import Transport
@@ -90,6 +91,15 @@ class WorkerRecord(msgspec.Struct, array_like=True):
 class WorkerRecords(NamedTuple):
     items: list[WorkerRecord]
     missing_nodes: list[str]
+
+
+class Holders(NamedTuple):
+    """What one node knows about the workers that have a task."""
+
+    records: list[WorkerRecord]
+    """Each with only its deliveries of that task."""
+    others: dict[str, int]
+    """The `silent_ms` of the queue's other workers. They override older records on other nodes."""
 
 
 class _Part(NamedTuple):
@@ -251,26 +261,41 @@ class Workers:
                 if self.is_cancelled(queue, one) and request not in heartbeat.interrupted:
                     yield request
 
-    def holders(self, queue: str, message_id: str, task_id: str) -> list[WorkerRecord]:
-        """Return this node's workers of a queue, each with only its deliveries of one task."""
+    def holders(self, queue: str, message_id: str, task_id: str, only: str = "") -> Holders:
+        """Return those of this node's workers that have a delivery of one task.
+
+        Args:
+            only: the id of the one worker to examine, or "" for all.
+        """
         self._watched[queue, message_id] = monotonic() + WATCHED_S
         self._watched.move_to_end((queue, message_id))
         if len(self._watched) > WATCHED_MAX:
             self._watched.popitem(last=False)
-        records = []
-        for one in self._local((queue,)):
-            heartbeat = one.heartbeat
-            if heartbeat is not None:
-                running = [
-                    attempt
-                    for attempt in heartbeat.running
-                    if attempt.id == message_id or (task_id and attempt.task_id == task_id)
-                ]
-                prefetched = [each for each in heartbeat.prefetched if each.id == message_id]
-                heartbeat = replace(heartbeat, running=running, prefetched=prefetched)
-            received = [each for each in one.received if f"{each[0]}-{each[1]}" == message_id]
-            records.append(replace(one, heartbeat=heartbeat, received=received))
-        return records
+        now_s = monotonic()
+        numbers = parse_id(message_id) if message_id else None
+        found = Holders([], {})
+        for key in [(queue, only)] if only else self._entries:
+            if key[0] != queue or (entry := self._entries.get(key)) is None:
+                continue
+            parts = entry.parts.values()
+            running = [
+                attempt
+                for part in parts
+                for attempt in part.running
+                if attempt.id == message_id or (task_id and attempt.task_id == task_id)
+            ]
+            prefetched = [one for part in parts for one in part.prefetched if one.id == message_id]
+            received = [one for one in entry.consumer.latest if one[:2] == numbers]
+            if running or prefetched or received:
+                heartbeat = replace(entry.heartbeat, running=running, prefetched=prefetched)
+                record = self._record(queue, entry, heartbeat, now_s)
+                found.records.append(replace(record, received=received))
+            else:
+                found.others[entry.heartbeat.worker] = int(1_000 * (now_s - entry.arrived_s))
+        for record in () if only else self._silent_records(queue, now_s):
+            received = [one for one in record.received if one[:2] == numbers]
+            found.records.append(replace(record, received=received))
+        return found
 
     def _pending_interrupts(self, queue: str, heartbeat: Heartbeat) -> Iterator[Interruption]:
         for confirmed, (*worker, delivery) in self._interrupts.items():
@@ -286,23 +311,30 @@ class Workers:
 
     def _local(self, queues: Collection[str]) -> Iterator[WorkerRecord]:
         now_s = monotonic()
-
-        def record(
-            queue: str, one: Consumer, state: str, seen_s: float, heartbeat: Heartbeat | None
-        ) -> WorkerRecord:
-            return WorkerRecord(
-                queue, self._consumers.id_of(one), one.client.name,
-                one.client.process or one.client.host, state, int(1_000 * (now_s - seen_s)),
-                heartbeat, one.latest,
-            )  # fmt: skip
-
         for (queue, _), entry in self._entries.items():
             if queue in queues:
-                state = entry.state(now_s)
-                yield record(queue, entry.consumer, state, entry.arrived_s, entry.whole())
+                yield self._record(queue, entry, entry.whole(), now_s)
         for queue in queues:
-            for one in self._consumers.silent_workers(queue):
-                yield record(queue, one, "unknown", one.active_s, None)
+            yield from self._silent_records(queue, now_s)
+
+    def _record(
+        self, queue: str, entry: _Entry, heartbeat: Heartbeat, now_s: float
+    ) -> WorkerRecord:
+        state = entry.state(now_s)
+        return self._describe(queue, entry.consumer, state, now_s - entry.arrived_s, heartbeat)
+
+    def _silent_records(self, queue: str, now_s: float) -> Iterator[WorkerRecord]:
+        for one in self._consumers.silent_workers(queue):
+            yield self._describe(queue, one, "unknown", now_s - one.active_s, None)
+
+    def _describe(
+        self, queue: str, one: Consumer, state: str, silent_s: float, heartbeat: Heartbeat | None
+    ) -> WorkerRecord:
+        return WorkerRecord(
+            queue, self._consumers.id_of(one), one.client.name,
+            one.client.process or one.client.host, state, int(1_000 * silent_s), heartbeat,
+            one.latest,
+        )  # fmt: skip
 
     async def collect(self, queues: list[str], timeout_ms: int | None = None) -> WorkerRecords:
         """Return one record for each worker and queue, newest first."""

@@ -4,7 +4,9 @@ That is the progress and the process of a running task. A Celery worker of 0.4.0
 task before it runs, and then only its heartbeats show the task's state.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 import msgspec
@@ -14,7 +16,7 @@ from dss.base.task_states import UNFINISHED, TaskState
 from dss.server.core.queues.endings import STARTED
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.admin.finished import Finished, FinishedTask, staleness_ms
-from dss.server.services.queues.receive.workers import WorkerRecord, Workers, current
+from dss.server.services.queues.receive.workers import WATCHED_MAX, WorkerRecord, Workers, current
 from dss.server.services.queues.tasks.situations import Situation
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
@@ -30,12 +32,16 @@ class Reports(msgspec.Struct, frozen=True, array_like=True):
     """What workers have reported about one task."""
 
     workers: list[WorkerRecord] = []
-    """All workers of the queue, each with only its deliveries of this task."""
+    """See `Holders.records`. A node of 0.4.0 also lists the queue's other workers."""
     last: FinishedTask | None = None
+    other_workers: dict[str, int] = {}
+    """See `Holders.others`."""
 
 
 ATTEMPTS: Final = Method[tuple[str, str, str], Reports]("queue.attempts", 400)
 """Takes (queue, message id, task id). The short timeout keeps a frozen node from delaying it."""
+WORKER_ATTEMPTS: Final = Method[tuple[str, str, str, str], Reports]("queue.worker_attempts", 400)
+"""Also takes a worker's id, and examines only that worker."""
 
 
 class Attempts:
@@ -54,9 +60,14 @@ class Attempts:
         self._workers = workers
         self._finished = finished
         self._unix_ms = unix_ms
+        self._runners = OrderedDict[str, str]()
+        """The worker that was last found running each message. A watcher polls a task's status, and
+        without this hint each poll would examine all workers.
+        """
 
     def start(self) -> None:
         ATTEMPTS.serve(self._transport, lambda _, request: self._local(*request))
+        WORKER_ATTEMPTS.serve(self._transport, lambda _, request: self._local(*request))
 
     async def add_to(self, queue: str, situation: Situation, asked_id: str = "") -> None:
         """Refine a situation.
@@ -68,28 +79,43 @@ class Attempts:
         if situation.state in UNFINISHED and item is not None:
             is_retry = item.task is not None and item.task.retries > 0
             if item.state == "leased" or is_retry:
-                _add_lease(situation, await self._collect(queue, situation.id, situation.task_id))
+                await self._find_lease(queue, situation)
         elif situation.outcome == STARTED or (situation.state == TaskState.UNKNOWN and asked_id):
             task_id = situation.task_id or asked_id
             self._add_unleased(situation, await self._collect(queue, situation.id, task_id))
             if situation.state != TaskState.UNKNOWN:
                 situation.task_id = situation.task_id or task_id
 
-    async def _collect(self, queue: str, message_id: str, task_id: str) -> Reports:
-        request = queue, message_id, task_id
-        responses, _ = await ATTEMPTS.call_each(self._transport, self._view.queue_nodes, request)
-        parts = [self._local(*request), *responses.values()]
-        finished = [part.last for part in parts if part.last is not None]
-        return Reports(
-            current(worker for part in parts for worker in part.workers),
-            min(finished, key=staleness_ms, default=None),
-        )
+    async def _find_lease(self, queue: str, situation: Situation) -> None:
+        request = queue, situation.id, situation.task_id
+        if runner := self._runners.pop(situation.id, ""):
+            _add_lease(situation, await self._collect(*request, runner))
+        if situation.attempt is None:
+            _add_lease(situation, await self._collect(*request))
+        if situation.attempt is not None and situation.worker is not None:
+            self._runners[situation.id] = situation.worker.id
+            if len(self._runners) > WATCHED_MAX:
+                self._runners.popitem(last=False)
 
-    def _local(self, queue: str, message_id: str, task_id: str) -> Reports:
-        return Reports(
-            self._workers.holders(queue, message_id, task_id),
-            self._finished.last_attempt(queue, task_id or message_id),
-        )
+    async def _collect(self, queue: str, message_id: str, task_id: str, only: str = "") -> Reports:
+        request, nodes = (queue, message_id, task_id), self._view.queue_nodes
+        if only:
+            responses, _ = await WORKER_ATTEMPTS.call_each(self._transport, nodes, (*request, only))
+        else:
+            responses, _ = await ATTEMPTS.call_each(self._transport, nodes, request)
+        parts = [self._local(*request, only), *responses.values()]
+        finished = [part.last for part in parts if part.last is not None]
+        workers = [
+            worker
+            for worker in current(worker for part in parts for worker in part.workers)
+            if all(worker.silent_ms <= part.other_workers.get(worker.id, inf) for part in parts)
+        ]
+        return Reports(workers, min(finished, key=staleness_ms, default=None))
+
+    def _local(self, queue: str, message_id: str, task_id: str, only: str = "") -> Reports:
+        holders = self._workers.holders(queue, message_id, task_id, only)
+        last = self._finished.last_attempt(queue, task_id or message_id)
+        return Reports(holders.records, last, holders.others)
 
     def _add_unleased(self, situation: Situation, reports: Reports) -> None:
         """Refine the state of a task whose message was acknowledged early, or is forgotten."""
