@@ -107,7 +107,7 @@ def main() -> None:
     output = settings.pop("output")
     rows: Rows = {}
     for name, scenario in SCENARIOS.items():
-        usual = max(1, round(scenario.size * arguments.scale))
+        usual = max(2, round(scenario.size * arguments.scale))
         for size in (usual, FACTOR * usual) if name in arguments.only else ():
             measure(scenario, size, arguments.idle_seconds, rows)
     samples = []

@@ -87,7 +87,7 @@ async def registered_tasks(meter: Meter, count: int) -> None:
             expect("a result", await tasks[0].result(await tasks[0].send(1)), 2)
         await meter.idle("registered tasks")
         with meter.step("registered tasks: one task", REPEATS):
-            for task in tasks[-REPEATS:]:
+            for task in [tasks[-1]] * REPEATS:
                 expect("a result", await task.result(await task.send(1)), 2)
         chosen = [tasks[at % count] for at in range(TASKS)]
         with meter.step("registered tasks: one of many tasks", TASKS):

@@ -12,7 +12,7 @@ from tools.cluster.http import metric
 
 PER_CLIENT = 100
 """How many watchers or waiters share a client."""
-CHANGES = 10
+CHANGES = 5
 """How many changes are timed one at a time."""
 QUEUE = "watched"
 
@@ -96,21 +96,22 @@ async def start_watchers(
 
 async def watch(meter: Meter, subject: Subject, writer: Client, clients: list[Client]) -> None:
     title = f"{subject.title} watchers"
-    names = [f"watched/{at:05}" for at in range(len(clients) + CHANGES + 1)]
+    changes = min(CHANGES, len(clients) // 2)
+    names = [f"watched/{at:05}" for at in range(len(clients) + changes + 1)]
     shared, *ids = await asyncio.gather(*map(partial(subject.create, writer), names))
-    unwatched, ids = ids[:CHANGES], ids[CHANGES:]
+    unwatched, ids = ids[:changes], ids[changes:]
     with meter.step(f"{title}: set up"):
         watchers = await start_watchers(subject, clients, ids)
     await meter.idle(title)
-    with meter.step(f"{title}: an unwatched change", CHANGES):
+    with meter.step(f"{title}: an unwatched change", changes):
         for id in unwatched:
             await subject.change(writer, id)
-    with meter.step(f"{title}: one change", CHANGES):
-        for id, watcher in zip(ids[:CHANGES], watchers, strict=False):
+    with meter.step(f"{title}: one change", changes):
+        for id, watcher in zip(ids[:changes], watchers, strict=False):
             await subject.change(writer, id)
             await watcher
     with meter.step(f"{title}: all change"):
-        await asyncio.gather(*watchers, *map(partial(subject.change, writer), ids[CHANGES:]))
+        await asyncio.gather(*watchers, *map(partial(subject.change, writer), ids[changes:]))
     watchers = await start_watchers(subject, clients, [shared] * len(clients))
     await meter.settle()
     with meter.step(f"{title}: fan-out of one change"):
