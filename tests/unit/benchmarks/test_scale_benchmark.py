@@ -7,30 +7,32 @@ from pathlib import Path
 
 import pytest
 
+if sys.platform != "linux":
+    pytest.skip("the benchmarks need Linux", allow_module_level=True)
+
 import benchmarks
+from benchmarks.scale.__main__ import SCENARIOS
+from benchmarks.scale.meter import Meter, running_cluster
+from helpers.waiting import run
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux"),
-]
+pytestmark = pytest.mark.slow
 
 
-def run_scenario(name, output):
-    options = f"--only {name} --scale 0.01 --idle-seconds 0.05 --memory-seconds 0.1".split()
-    command = [sys.executable, "-m", "benchmarks.scale", *options, "--output", output]
+def test_each_scenario__passes_its_own_checks():
+    costs = {}
+    with running_cluster() as cluster:
+        for name, scenario in SCENARIOS.items():
+            costs.clear()
+            run(scenario.run(Meter(cluster, 0.01, costs.__setitem__), 4), 120)
+            assert costs, name
+
+
+def test_command__writes_both_sizes_their_growth_and_the_memory(tmp_path):
+    output = tmp_path / "scale.json"
+    options = "--only tasks,memory --scale 0.01 --idle-seconds 0.01 --memory-seconds 0.01"
+    command = [sys.executable, "-m", "benchmarks.scale", *options.split(), "--output", output]
     subprocess.run(command, cwd=Path(benchmarks.__path__[0]).parent, check=True)
-    return json.loads(output.read_text())
-
-
-@pytest.mark.parametrize("name", ["watchers", "waiters", "queues", "tasks", "workers", "backup"])
-def test_scenario__reports_both_sizes_and_their_growth(name, tmp_path):
-    steps = run_scenario(name, tmp_path / "scale.json")["steps"]
-    assert steps
-    for step in steps.values():
-        growth, usual, large = step.values()
-        assert growth["elapsed"] == pytest.approx(large["elapsed_s"] / usual["elapsed_s"])
-
-
-def test_mixed_run__reports_the_memory_of_each_role(tmp_path):
-    [sample] = run_scenario("memory", tmp_path / "scale.json")["memory"]
-    assert sample["rss_mib"].keys() == {"lock", "queue", "cache"}
+    results = json.loads(output.read_text())
+    step = results["steps"]["registered tasks: one task"]
+    assert step["growth"]["elapsed"] == step["20"]["elapsed_s"] / step["2"]["elapsed_s"]
+    assert results["memory"][0]["rss_mib"].keys() == {"lock", "queue", "cache"}
