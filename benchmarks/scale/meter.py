@@ -3,10 +3,11 @@
 import asyncio
 import resource
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from math import ceil
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from time import perf_counter, process_time
 from typing import NamedTuple
@@ -21,6 +22,7 @@ from tools.cluster.polling import wait_until
 NODE_MIB = 512
 """The memory limit of a queue node in the Compose file and on Kubernetes."""
 SETTLE_S = 0.5
+REPEATS = 20
 
 
 class Cost(NamedTuple):
@@ -74,16 +76,38 @@ class Meter:
         return {pid: precise_cpu_s(pid) for pid in self.cluster.pids().values() if pid}
 
     @contextmanager
-    def step(self, title: str, count: float = 1) -> Iterator[None]:
-        """Record the cost of the block, divided by the `count` of operations in it."""
+    def _measured(self, costs: list[Cost]) -> Iterator[None]:
         nodes_before_s = self.nodes_cpu_s()
         client_before_s = _client_cpu_s()
         started_s = perf_counter()
         yield
         elapsed_s = perf_counter() - started_s
-        nodes_s = sum(used - nodes_before_s.get(pid, 0) for pid, used in self.nodes_cpu_s().items())
         client_s = _client_cpu_s() - client_before_s
-        self._record(title, Cost(elapsed_s / count, nodes_s / count, client_s / count))
+        nodes_s = sum(used - nodes_before_s.get(pid, 0) for pid, used in self.nodes_cpu_s().items())
+        costs.append(Cost(elapsed_s, nodes_s, client_s))
+
+    @contextmanager
+    def step(self, title: str, count: float = 1) -> Iterator[None]:
+        """Record the cost of the block, divided by the `count` of operations in it."""
+        costs: list[Cost] = []
+        with self._measured(costs):
+            yield
+        self._record(title, Cost(*(seconds / count for seconds in costs[0])))
+
+    async def repeat(
+        self, title: str, operation: Callable[[int], Awaitable[object]], count: int = REPEATS
+    ) -> list[object]:
+        """Call `operation` with the numbers below `count`, and return its results.
+
+        Record the median cost, which a burst of heartbeats or polls does not distort.
+        """
+        costs: list[Cost] = []
+        results = []
+        for number in range(count):
+            with self._measured(costs):
+                results.append(await operation(number))
+        self._record(title, Cost(*map(median, zip(*costs, strict=True))))
+        return results
 
     async def settle(self) -> None:
         """Wait until the clients have ended their background work, or for an idle period."""

@@ -4,14 +4,13 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import Any
 
 from benchmarks.scale.meter import Meter, expect, until
-from dss.client import Worker
+from dss.client import Queue, Task, Worker
 from tools.cluster.http import http
 
-REPEATS = 20
-"""How many operations are timed one at a time."""
 TASKS = 2_000
 """How many tasks are timed together."""
 
@@ -21,6 +20,12 @@ async def get(meter: Meter, path: str) -> bytes:
     response = await asyncio.to_thread(http, "GET", meter.cluster.url("queue-1") + path)
     expect(f"the status of {path}", response.status, 200)
     return response.body
+
+
+async def pass_message(queue: Queue, body: int) -> None:
+    await queue.send(body)
+    (message,) = await queue.receive()
+    await queue.ack(message)
 
 
 async def queues(meter: Meter, count: int) -> None:
@@ -34,14 +39,8 @@ async def queues(meter: Meter, count: int) -> None:
         with meter.step("queues: send to each"):
             await asyncio.gather(*(queue.send(queue.name) for queue in most))
         await meter.idle("queues")
-        with meter.step("queues: one send, receive and ack", REPEATS):
-            for number in range(REPEATS):
-                await last.send(number)
-                (message,) = await last.receive()
-                await last.ack(message)
-        with meter.step("queues: change the settings of one", REPEATS):
-            for number in range(REPEATS):
-                await last.create(max_length=100 + number)
+        await meter.repeat("queues: one send, receive and ack", partial(pass_message, last))
+        await meter.repeat("queues: change one", lambda at: last.create(max_length=100 + at))
         with meter.step("queues: dss queue list"):
             listing = await meter.dss("queue", "list")
         expect("the unlisted queues", [name for name in names if name not in listing], [])
@@ -77,6 +76,10 @@ async def double(number: int) -> int:
     return 2 * number
 
 
+async def call(task: Task, number: int) -> None:
+    expect("a result", await task.result(await task.send(number)), 2 * number)
+
+
 async def registered_tasks(meter: Meter, count: int) -> None:
     async with meter.client() as client, AsyncExitStack() as stack:
         worker = Worker(client)
@@ -84,11 +87,9 @@ async def registered_tasks(meter: Meter, count: int) -> None:
             tasks = [worker.task(f"task-{at}", result_ttl=60)(double) for at in range(count)]
         with meter.step("registered tasks: start, until a result"):
             await stack.enter_async_context(running(worker))
-            expect("a result", await tasks[0].result(await tasks[0].send(1)), 2)
+            await call(tasks[0], 1)
         await meter.idle("registered tasks")
-        with meter.step("registered tasks: one task", REPEATS):
-            for task in [tasks[-1]] * REPEATS:
-                expect("a result", await task.result(await task.send(1)), 2)
+        await meter.repeat("registered tasks: one task", partial(call, tasks[-1]))
         chosen = [tasks[at % count] for at in range(TASKS)]
         with meter.step("registered tasks: one of many tasks", TASKS):
             ids = await worker.send_many(task.prepare(1) for task in chosen)
@@ -129,15 +130,15 @@ async def workers(meter: Meter, count: int) -> None:
             with meter.step(f"workers: dss queue {path}"):
                 output = await meter.dss("queue", path)
             expect(f"dss queue {path} lists all", len(output.splitlines()) >= count, True)
-            with meter.step(f"workers: GET /v1/queues:{path}", REPEATS):
-                for _ in range(REPEATS):
-                    expect(f"the {path}", len(await listed(path)), count)
-        with meter.step("workers: queue.stats", REPEATS):
-            for _ in range(REPEATS):
-                expect("the leased tasks", (await queue.stats())["leased"], count)
-        with meter.step("workers: queue.status of a task", REPEATS):
-            for _ in range(REPEATS):
-                expect("a task's state", (await queue.status(ids[0])).state, "running")
+        lists = await meter.repeat("workers: list over HTTP", lambda _: listed("workers"))
+        expect("the listed workers", set(map(len, lists)), {count})
+        stats = await meter.repeat("workers: queue.stats", lambda _: queue.stats())
+        expect("the leased tasks", {counts["leased"] for counts in stats}, {count})
+        statuses = await meter.repeat(
+            "workers: first status of a task", lambda at: queue.status(ids[at % count])
+        )
+        statuses += await meter.repeat("workers: later status", lambda _: queue.status(ids[0]))
+        expect("the tasks' states", {status.state for status in statuses}, {"running"})
         with meter.step("workers: stop all"):
             may_end.set()
             await stack.aclose()

@@ -12,7 +12,7 @@ from tools.cluster.http import metric
 
 PER_CLIENT = 100
 """How many watchers or waiters share a client."""
-CHANGES = 5
+CHANGES = 7
 """How many changes are timed one at a time."""
 QUEUE = "watched"
 
@@ -103,13 +103,14 @@ async def watch(meter: Meter, subject: Subject, writer: Client, clients: list[Cl
     with meter.step(f"{title}: set up"):
         watchers = await start_watchers(subject, clients, ids)
     await meter.idle(title)
-    with meter.step(f"{title}: an unwatched change", changes):
-        for id in unwatched:
-            await subject.change(writer, id)
-    with meter.step(f"{title}: one change", changes):
-        for id, watcher in zip(ids[:changes], watchers, strict=False):
-            await subject.change(writer, id)
-            await watcher
+    await meter.repeat(
+        f"{title}: an unwatched change", lambda at: subject.change(writer, unwatched[at]), changes
+    )
+    await meter.repeat(
+        f"{title}: one change",
+        lambda at: asyncio.gather(watchers[at], subject.change(writer, ids[at])),
+        changes,
+    )
     with meter.step(f"{title}: all change"):
         await asyncio.gather(*watchers, *map(partial(subject.change, writer), ids[changes:]))
     watchers = await start_watchers(subject, clients, [shared] * len(clients))
