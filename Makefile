@@ -19,7 +19,7 @@ DURATIONS = --record-durations=build/durations/$@.tsv
 OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or celery_suites or limits_suite or apps
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak counts bench bench-apps bench-locks bench-queues bench-cache bench-load bench-publish e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak counts bench bench-apps bench-locks bench-queues bench-cache bench-load bench-survey bench-publish e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "First steps:"
@@ -64,6 +64,7 @@ help:
 	@echo "make bench-queues  benchmark the queues against NATS, RabbitMQ and Redis"
 	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
 	@echo "make bench-load    benchmark overload, scale-out and slow links, and compare with a baseline"
+	@echo "make bench-survey  time every feature through every interface, and list the worst first"
 	@echo "make bench-publish measure all published figures, and rewrite them in the manual"
 	@echo
 	@echo "Generated files and cleanup:"
@@ -222,6 +223,10 @@ bench-cache: $(VENV)/.installed-bench
 # Takes about ten minutes. ARGS='--only overload-lock,idle' selects rows.
 bench-load: $(VENV)/.installed-bench
 	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m benchmarks.load $(ARGS)
+
+# Takes about four minutes. ARGS='--only "cli,task send"' selects rows.
+bench-survey: $(VENV)/.installed-bench
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m benchmarks.survey $(ARGS)
 
 # Takes about 45 minutes. benchmarks/README.md lists the servers that it needs.
 bench-publish: $(VENV)/.installed-bench
