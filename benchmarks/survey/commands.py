@@ -57,7 +57,7 @@ async def python(t: Trial) -> int:
     return t.size * (not _output(t, sys.executable, "-c", "pass"))
 
 
-@job(prepare=queues.empty_queue)
+@job(prepare=queues.new_queue)
 async def send(t: Trial) -> int:
     return len(
         _output(t, DSS, "queue", "send", t.name, "-", stdin=f"{VALUE}\n" * t.size).splitlines()

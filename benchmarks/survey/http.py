@@ -49,13 +49,13 @@ async def lock(t: Trial) -> int:
     return sum(await t.each(cycle, t.keys))
 
 
-@job(prepare=queues.empty_queue)
+@job(prepare=queues.new_queue)
 async def send(t: Trial) -> int:
     sent = await t.each(lambda _: _post_queue(t, "messages", {"body": queues.BODY}), t.keys)
     return len({response["id"] for response in sent})
 
 
-@job(prepare=queues.empty_queue)
+@job(prepare=queues.new_queue)
 async def send_many(t: Trial) -> int:
     sent = await _post_queue(t, "messages", {"messages": [{"body": queues.BODY}] * t.size})
     return sum(result["ok"] for result in sent["results"])
@@ -68,7 +68,7 @@ async def receive(t: Trial) -> int:
     return sum(result["ok"] for result in acked["results"])
 
 
-@job(prepare=queues.empty_queue)
+@job(prepare=queues.new_queue)
 async def large_message(t: Trial) -> int:
     await _post_queue(t, "messages", {"body": "x" * t.size})
     [message] = (await _post_queue(t, "receive", {}))["messages"]

@@ -13,14 +13,12 @@ BODY = {"order": 42, "note": VALUE}
 GROUP = "survey"
 
 
-async def empty_queue(t: Trial) -> None:
+async def new_queue(t: Trial) -> None:
     await done(t.queue.create())
-    await done(t.queue.purge())
 
 
 async def backlog(t: Trial) -> None:
     await done(t.queue.create())
-    await done(t.queue.purge())
     await done(t.queue.send_many([BODY] * t.size))
 
 
@@ -35,7 +33,10 @@ async def receive_all(t: Trial) -> list[Any]:
 
 
 async def dead_letters(t: Trial) -> None:
-    await backlog(t)
+    """Create dead letters, from the messages of the previous redrive if there was one."""
+    await done(t.queue.create())
+    missing = t.size - (await done(t.queue.stats()))["ready"]
+    await done(t.queue.send_many([BODY] * missing))
     await done(t.queue.reject(*await receive_all(t), reason="declined"))
 
 
@@ -60,7 +61,7 @@ def _sends(title: str, options: Callable[[], dict[str, Any]]) -> Job:
     async def sends(t: Trial) -> int:
         return len(set(await t.each(lambda _: t.queue.send(BODY, **options()), t.keys)))
 
-    return Job(title, sends, empty_queue)
+    return Job(title, sends, new_queue)
 
 
 send = _sends("SDK send", dict)
@@ -75,7 +76,7 @@ async def xadd(t: Trial) -> int:
     return len(set(ids))
 
 
-@job("SDK send_many", prepare=empty_queue)
+@job("SDK send_many", prepare=new_queue)
 async def send_many(t: Trial) -> int:
     return len(await done(t.queue.send_many([BODY] * t.size)))
 
@@ -118,7 +119,7 @@ async def ordered_backlog(t: Trial) -> None:
     await done(t.queue.send_many(NewMessage(BODY, key=key) for key in t.keys))
 
 
-@job("SDK send, receive, ack", prepare=empty_queue)
+@job("SDK send, receive, ack", prepare=new_queue)
 async def large_message(t: Trial) -> int:
     await done(t.queue.send("x" * t.size))
     [message] = await done(t.queue.receive(wait=WAIT_S))
@@ -164,12 +165,7 @@ async def xtrim(t: Trial) -> int:
     return await done(t.redis.xtrim(t.name, maxlen=0, approximate=False))
 
 
-async def backlog_to_reject(t: Trial) -> None:
-    await backlog(t)
-    await done(t.queue.drop_dead())
-
-
-@job(prepare=backlog_to_reject)
+@job(prepare=backlog)
 async def reject(t: Trial) -> int:
     return len(await done(t.queue.reject(*await receive_all(t), reason="declined")))
 

@@ -3,7 +3,7 @@
 import time
 from typing import Any
 
-from benchmarks.survey import queues
+from benchmarks.survey import app, queues
 from benchmarks.survey.rows import TTL_S, VALUE, WAIT_S, Trial, done, job, listed, rows_of
 
 CRON = "0 7 1 1 *"
@@ -16,7 +16,6 @@ def _unread(t: Trial) -> Any:
 
 async def waiting_tasks(t: Trial) -> list[str]:
     await done(t.queue.create(history=TTL_S))
-    await done(t.queue.purge())
     return await done(t.tasks.worker.send_many([_unread(t).prepare(VALUE)] * t.size))
 
 
@@ -31,12 +30,12 @@ async def finished_tasks(t: Trial) -> list[str]:
     return ids
 
 
-@job("Worker send", prepare=queues.empty_queue)
+@job("Worker send", prepare=queues.new_queue)
 async def send(t: Trial) -> int:
     return len(set(await t.each(_unread(t).send, [VALUE] * t.size)))
 
 
-@job(prepare=queues.empty_queue)
+@job(prepare=queues.new_queue)
 async def send_many(t: Trial) -> int:
     task = _unread(t)
     return len(await done(t.tasks.worker.send_many([task.prepare(VALUE) for _ in t.keys])))
@@ -48,10 +47,38 @@ async def call(t: Trial) -> int:
     return (await t.each(t.tasks.echo.result, ids)).count(VALUE)
 
 
-@job("SDK send, receive, ack", prepare=queues.empty_queue)
+@job("SDK send, receive, ack", prepare=queues.new_queue)
 async def message_cycle(t: Trial) -> int:
     await queues.send.run(t)
     return await queues.receive.run(t)
+
+
+async def _backlog_of(t: Trial, task: Any, argument: Any) -> int:
+    ids = await done(t.tasks.worker.send_many([task.prepare(argument)] * t.size))
+    return (await t.each(task.result, ids)).count(argument)
+
+
+@job()
+async def busy_tasks(t: Trial) -> int:
+    return await _backlog_of(t, t.tasks.busy, VALUE)
+
+
+@job()
+async def backlog_of_runs(t: Trial) -> int:
+    return await _backlog_of(t, t.tasks.steps, 1)
+
+
+@job("SDK send_many, receive, ack", prepare=queues.new_queue)
+async def batch_cycle(t: Trial) -> int:
+    await queues.send_many.run(t)
+    return await queues.receive.run(t)
+
+
+@job("the same, and the CPU time", prepare=queues.new_queue)
+async def busy_cycle(t: Trial) -> int:
+    for _ in range(t.size):
+        app.spin()
+    return await batch_cycle.run(t)
 
 
 @job()
@@ -134,7 +161,7 @@ async def schedules(t: Trial) -> int:
     )
 
 
-@job(prepare=queues.empty_queue)
+@job(prepare=queues.new_queue)
 async def set_schedules(t: Trial) -> int:
     prepared = _unread(t).prepare(str(time.monotonic()))  # An unchanged schedule needs no write.
     return len(
@@ -147,7 +174,7 @@ async def list_schedules(t: Trial) -> int:
     return len(await listed(t.tasks.worker.schedules.list(queue=t.name)))
 
 
-@job(prepare=queues.empty_queue)
+@job(prepare=queues.new_queue)
 async def start_runs(t: Trial) -> int:
     return len(set(await t.each(t.tasks.steps.with_options(queue=t.name).send, [1] * t.size)))
 
@@ -162,7 +189,7 @@ async def steps(t: Trial) -> int:
     return await _finish(t.tasks.steps, t.size)
 
 
-@job("one task, and SDK sends in turn", prepare=queues.empty_queue)
+@job("one task, and SDK sends in turn", prepare=queues.new_queue)
 async def writes_in_turn(t: Trial) -> int:
     await one_call.run(t)
     return len({await done(t.queue.send(1)) for _ in t.keys})
@@ -214,4 +241,8 @@ ROWS = rows_of(
     ("workflow children", 1, children, call),
     ("workflow signals", 1, signals, writes_in_turn),
     ("workflow timeline", 1, timeline, queues.peek),
+) + rows_of(
+    "asyncio",
+    ("task backlog, 1 ms each", 5, busy_tasks, busy_cycle),
+    ("workflow backlog", 5, backlog_of_runs, batch_cycle),
 )
