@@ -997,7 +997,7 @@ class PartitionModel:
             self.counts["cancelled_before_start"] += 1
             self._return(queue, sequence, 0)
         elif isinstance(command, Extend):
-            is_start = isinstance(command, Start)
+            is_start = isinstance(command, Start) and not command.is_check
             message.at_most_once |= isinstance(command, Start) and command.at_most_once
             message.until_ms = self.now_ms + command.visibility_ms
             message.draining |= command.draining

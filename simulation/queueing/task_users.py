@@ -191,6 +191,8 @@ def worker(load: QueueWorkload) -> User:
             yield from _cancel_meanwhile(load, queue, taken[0])
         if rng.random() < 0.8:
             before_start, at_most_once = rng.random() < 0.8, rng.random() < 0.5
+            if before_start and not at_most_once and len(taken) > 1:
+                yield Start(queue, receipts, LEASE_MS, before_start=True, is_check=True)
             yield Start(
                 queue, receipts, LEASE_MS, before_start=before_start, at_most_once=at_most_once
             )

@@ -239,8 +239,22 @@ class Leases:
         return [held[one] for one in receipts if one in held and one not in settling]
 
     def is_fresh(self, message: Message, now_s: float) -> bool:
-        """Return True if the message was certainly leased within the last FRESH_S."""
+        """Return True if the message was certainly leased or checked within the last FRESH_S."""
         return now_s < self._fresh_s.get(message.receipt, 0.0)
+
+    async def check_cancellations(self, messages: Iterable[Message]) -> None:
+        """Drop those unstarted messages that have been cancelled, and make the others fresh."""
+        if not (unstarted := self.unsettled(message.receipt for message in messages)):
+            return
+        fresh_s = clock_s() + FRESH_S
+        visibility_ms = round(1_000 * self.seconds)
+        request = self.queue.settle(
+            "extend", unstarted, check=False, visibility_ms=visibility_ms, check_cancelled=True
+        )
+        refused = await self._await_extension(request)
+        for message in unstarted:
+            if message in self and message.receipt not in refused:
+                self._fresh_s[message.receipt] = fresh_s
 
     async def record_start(
         self,

@@ -240,18 +240,24 @@ class QueueRunner:
         An `async def` task may block the loop or crash before the next one starts. Each such start
         is therefore sent separately, together with the acks of the tasks that have finished.
         """
-        are_nodes_quick = True
+        are_nodes_quick = may_check = True
         while messages and not self._capacity.is_recycled:
-            message = messages.popleft()
-            self._capacity.received -= 1
+            message = messages[0]
             call = _call_of(message)
             task = None if call is None else self._tasks.get(call.name)
             is_async = task is not None and task.is_async
+            is_fresh = self._leases.is_fresh(message, clock_s())
+            if is_async and not is_fresh and may_check and len(messages) > 1:
+                is_fresh = await self._refresh(messages)
+                # If the nodes are too slow for that, a further check would only add a delay.
+                may_check = is_fresh or message not in self._leases
+            messages.popleft()
+            self._capacity.received -= 1
             # Waiting for each last attempt's start would cost `async def` tasks a log write each.
             is_recorded = (
                 task is not None
                 and message.tries <= task.retry_policy.retries + is_async
-                and self._leases.is_fresh(message, clock_s())
+                and is_fresh
             )
             start = None
             if is_recorded and not (is_async and self._subscription.attempt_start(message)):
@@ -266,6 +272,15 @@ class QueueRunner:
                 are_nodes_quick = begun.done()
             elif is_async:
                 await asyncio.sleep(0)
+
+    async def _refresh(self, messages: deque[Message]) -> bool:
+        """Check the rest of a batch for cancellations. Return True if its first message is fresh.
+
+        Otherwise each of these tasks would wait for a log write of its own, one after another.
+        """
+        check = self._subscription.spawn(self._leases.check_cancellations(list(messages)))
+        await asyncio.wait((check,), timeout=SEPARATE_START_S)
+        return self._leases.is_fresh(messages[0], clock_s())
 
     def _start(self, message: Message, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         job = asyncio.create_task(work)

@@ -129,6 +129,26 @@ async def test_task_is_cancelled_after_its_receive__only_a_fresh_one_starts(trie
 
 
 @instant
+async def test_task_of_an_old_batch_is_cancelled__only_the_other_one_starts():
+    calls = []
+
+    async def task(name):
+        calls.append(name)
+
+    async with working(task) as site:
+        site.ready = [
+            message(name, body={"task": "task", "args": [name]}, lost_leases=0, interruptions=0)
+            for name in "ab"
+        ]
+        site.delay_s = 0.2
+        site.errors["extend", "a"] = [Conflict("cancelled", "it was cancelled")]
+        await sleep(5)
+    assert site.requests["extend"][0] == ["a", "b"]
+    assert (calls, site.requests["ack"]) == (["b"], [["b"]])
+    assert not any(site.requests[op] for op in ("nack", "reject", "release"))
+
+
+@instant
 async def test_nodes_refuse_a_start__the_task_does_not_run():
     async with working(task_with(KeyError()), tries=2) as site:
         site.delay_s = 0.2  # The lease is not fresh, so the task waits for its start.

@@ -11,6 +11,7 @@ import pytest
 
 from dss.base.errors import Indeterminate, Invalid, NotFound
 from dss.client import Queue, Worker, connect, sync
+from dss.client.clock import clock_s
 from dss.client.queues import leases
 from dss.client.queues.requests import QueueRequests
 from dss.client.worker import runner
@@ -65,6 +66,40 @@ def test_first_attempts_of_starts_and_acks_fail__they_are_repeated(monkeypatch, 
         worker.stop()
         await working
         assert (sorted(runs), failed) == ([0, 1, 2, 3, 4], {"ack", "extend"})
+
+    with_worker(scenario)
+
+
+def test_batch_of_async_tasks_outlasts_its_fresh_leases__one_request_checks_the_rest(monkeypatch):
+    call, awaited, ahead_s = QueueRequests.call, [], [0.0]
+
+    async def note_awaited(self, op, args, *more):
+        if args.get("before_start") or args.get("check_cancelled"):
+            awaited.append(len(args["receipts"]))
+        return await call(self, op, args, *more)
+
+    monkeypatch.setattr(QueueRequests, "call", note_awaited)
+    # Only the first task makes the leases old, however slow the machine is.
+    monkeypatch.setattr(leases, "FRESH_S", NEVER_S)
+    monkeypatch.setattr(leases, "LEASE_S", 10 * NEVER_S)
+    monkeypatch.setattr(runner, "SEPARATE_START_S", NEVER_S)
+    for module in (leases, runner):
+        monkeypatch.setattr(module, "clock_s", lambda: clock_s() + ahead_s[0])
+
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        runs = []
+
+        @worker.task("note")
+        async def note(number: int) -> None:
+            runs.append(number)
+            ahead_s[0] = NEVER_S
+
+        await worker.send_many([note.prepare(number) for number in range(10)])
+        working = asyncio.create_task(worker.run())
+        await counts(queue, acked=10)
+        worker.stop()
+        await working
+        assert (runs, awaited) == (list(range(10)), [9])
 
     with_worker(scenario)
 

@@ -238,6 +238,10 @@ class ExtendRequest(SettleRequest, forbid_unknown_fields=True):
     """Like `started`. If this lease expires, the message becomes a dead letter, and is not
     delivered again.
     """
+    check_cancelled: bool = False
+    """For messages that have not started: one that has been cancelled ends as with `before_start`,
+    but the others' leases stay provisional. The other flags take precedence.
+    """
 
 
 class SentMessage(msgspec.Struct, omit_defaults=True):

@@ -135,7 +135,8 @@ ROUTES: Final = (
         name="extend", id="extend_leases", request=ExtendRequest,
         settle=Settlements.extend,
         options=_fields(
-            "visibility_ms", "started", "final_delivery", "draining", "before_start", "at_most_once"
+            "visibility_ms", "started", "final_delivery", "draining", "before_start",
+            "at_most_once", "check_cancelled",
         ),
         summary="Extend the visibility timeout of received messages",
     ),

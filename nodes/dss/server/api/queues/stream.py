@@ -87,7 +87,7 @@ _CANCEL: Final = Operation(
 OPERATIONS: Final = stream_table(*operations.ROUTES, _CANCEL)
 
 _ENDING_OPS: Final = ("ack", "reject")
-_START_OF_RUNNING_WORK: Final = (True, False, False, False, False)
+_START_OF_RUNNING_WORK: Final = (True, False, False, False, False, False)
 """The flags of an `extend` that has only `started`. With any other, its client waits."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -748,6 +748,8 @@ class Start(Extend, frozen=True, omit_defaults=True):
     """If True, the message is never delivered again by itself. It becomes a dead letter instead,
     unless its consumer releases it as `unstarted` or `snoozed`.
     """
+    is_check: bool = False
+    """If True, no start is reported, so `before_start` only ends the cancelled messages."""
 
 
 class Pause(msgspec.Struct, frozen=True, omit_defaults=True):

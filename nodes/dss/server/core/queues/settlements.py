@@ -466,7 +466,7 @@ class Settlements(DeadLetters):
                 cancelled.append(position)
         for position in cancelled:
             del rows[position]
-        self._extend_leases(queue, rows.values(), command, started=True)
+        self._extend_leases(queue, rows.values(), command, started=not command.is_check)
         if cancelled:  # This comes last, because it removes rows.
             deliveries = tuple([command.deliveries[position] for position in cancelled])
             for record in self._leased_records(queue, deliveries)[0]:

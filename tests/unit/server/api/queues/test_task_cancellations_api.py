@@ -37,6 +37,20 @@ def test_start_of_a_cancelled_task__ends_it_instead():
     with_jobs(scenario)
 
 
+def test_check_for_cancellations__ends_the_cancelled_task_and_starts_none():
+    async def scenario(jobs):
+        cancelled, other = await jobs.send_task(), await jobs.send_task()
+        receipts = [(await jobs.receive(provisional=True))["receipt"] for _ in range(2)]
+        await jobs.cancel(cancelled, wait_ms=0)
+        results = (await jobs.post("extend", receipts=receipts, check_cancelled=True))["results"]
+        assert [result.get("code") for result in results] == ["cancelled", None]
+        statuses = [await jobs.status(sent) for sent in (cancelled, other)]
+        states = [(status["state"], status["attempts"]) for status in statuses]
+        assert states == [("cancelled", 0), ("waiting", 0)]
+
+    with_jobs(scenario)
+
+
 def test_lost_lease_of_a_task_that_must_not_run_twice__fails_it():
     async def scenario(jobs):
         await jobs.send_indexed_celery("order-42")

@@ -173,7 +173,8 @@ def test_start_of_running_work__waits_for_the_next_settlement_and_precedes_it(mo
 @pytest.mark.parametrize(
     ("flag", "wait_s"),
     [("started", scheduler.LINGER_S)]
-    + [(flag, 3_600) for flag in ("before_start", "at_most_once", "final_delivery", "draining")],
+    + [(flag, 3_600) for flag in ("before_start", "at_most_once", "final_delivery", "draining")]
+    + [("check_cancelled", 3_600)],
 )
 def test_start_without_a_next_settlement__proposed_at_once_if_awaited(monkeypatch, flag, wait_s):
     monkeypatch.setattr(queue_stream, "LINGER_S", wait_s)

@@ -302,6 +302,7 @@ class Settlements:
         draining: bool = False,
         before_start: bool = False,
         at_most_once: bool = False,
+        check_cancelled: bool = False,
     ) -> list[Outcome]:
         """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
         started = started or draining
@@ -312,6 +313,8 @@ class Settlements:
                     queue, deliveries, visibility_ms, True, final_delivery, draining=draining,
                     before_start=before_start, at_most_once=at_most_once,
                 )  # fmt: skip
+            if check_cancelled and not started:
+                return Start(queue, deliveries, visibility_ms, before_start=True, is_check=True)
             return Extend(
                 queue, deliveries, visibility_ms, started, final_delivery, draining=draining
             )
