@@ -38,13 +38,16 @@ WRITE: Final = "write"
 DELETE: Final = "delete"
 FENCE: Final = "fence"
 KEYS: Final = "keys"
+FLOORS: Final = "floors"
 OWNER: Final = "owner"
 USAGE: Final = "usage"
 SWEEP: Final = "sweep"
 AUDIT: Final = "audit"
 TOKENS: Final = "tokens"
 SAVE_TOKENS: Final = "save tokens"
-UNSTAMPED: Final = frozenset((ACQUIRE, KEYS, OWNER, USAGE, SWEEP, AUDIT, TOKENS, SAVE_TOKENS))
+UNSTAMPED: Final = frozenset(
+    (ACQUIRE, KEYS, FLOORS, OWNER, USAGE, SWEEP, AUDIT, TOKENS, SAVE_TOKENS)
+)
 """The kinds of operation that any process may run, whether or not it owns the hash slot. They carry
 no data for an ownership check (no `ledger.Stamp`).
 """

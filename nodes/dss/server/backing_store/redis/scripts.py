@@ -21,10 +21,11 @@ fields `v` (value), `n` (version), `t` (content type) and `x` (expiry in Unix ms
 * Control state gets no Redis TTL, because the `volatile` policies evict keys that have one. Its
   scripts take one more key, a sorted set of expiry times. The sweep script takes that set, the time
   and a limit. It deletes the values that are due, and returns their number.
-* The listing script takes the prefix of the slot keys, SCAN's cursor and pattern, the page size,
-  the scan limit and the number of slots. It returns the next cursor, {Redis key, n, x, t} for each
-  value found, and {sequence, floor} for each slot. The slots are omitted if no value was found. The
-  first slot's record is passed in KEYS, because some hosted services refuse a script without keys.
+* The listing script takes SCAN's cursor and pattern, the page size and the scan limit. It returns
+  the next cursor, and {Redis key, n, x, t} for each value found. The first slot's record is passed
+  in KEYS, because some hosted services refuse a script without keys.
+* The floors script takes the prefix of the slot keys, and the packed numbers of some slots. It
+  returns the floor of each, or nil if the slot has no record.
 
 The first line of each script sets Redis 7 flags. With them, a Redis that is out of memory refuses
 the write script before the script starts. It still runs the read, acquire, delete and fence
@@ -190,21 +191,24 @@ end
 return suspects
 """
 _KEYS: Final = """
-local cursor, count, left, lines = ARGV[2], tonumber(ARGV[4]), tonumber(ARGV[5]), {}
+local cursor, count, left, lines = ARGV[1], tonumber(ARGV[3]), tonumber(ARGV[4]), {}
 repeat
-  local found = redis.call('SCAN', cursor, 'MATCH', ARGV[3], 'COUNT', count)
+  local found = redis.call('SCAN', cursor, 'MATCH', ARGV[2], 'COUNT', count)
   cursor, left = found[1], left - count - 10  -- a call costs as much as a few names
   for _, name in ipairs(found[2]) do
     lines[#lines + 1] = {name, unpack(redis.call('HMGET', name, 'n', 'x', 't'))}
   end
 until cursor == '0' or #lines >= count or left <= 0
-local slots = {}
-if #lines > 0 then
-  for slot = 0, tonumber(ARGV[6]) - 1 do
-    slots[slot + 1] = redis.call('HMGET', ARGV[1] .. slot, 'sequence', 'floor')
-  end
+return {cursor, lines}
+"""
+_FLOORS: Final = """
+local floors = {}
+for offset = 1, #ARGV[2], 2 do
+  local slot = struct.unpack('<H', ARGV[2], offset)
+  local record = redis.call('HMGET', ARGV[1] .. slot, 'sequence', 'floor')
+  floors[#floors + 1] = record[1] and (record[2] or '0')
 end
-return {cursor, lines, slots}
+return floors
 """
 
 
@@ -223,6 +227,7 @@ SCRIPTS: Final = {
     batching.DELETE: _ALLOW_OOM + _change(_DELETE),
     batching.FENCE: _ALLOW_OOM + _for_each(_FENCE),
     batching.KEYS: _NO_WRITES + _KEYS,
+    batching.FLOORS: _NO_WRITES + _FLOORS,
     batching.SWEEP: _ALLOW_OOM + _SWEEP,
     batching.AUDIT: _NO_WRITES + _AUDIT,
     CONTROL + batching.WRITE: _DENY_OOM + _change(_INDEX + _WRITE),

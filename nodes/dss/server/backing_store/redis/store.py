@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from redis.exceptions import (
     AskError,
@@ -32,11 +32,11 @@ from redis.exceptions import (
 from dss.base.clock import boottime_ms
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Invalid
-from dss.base.slots import SLOTS
+from dss.base.slots import slot_of
 from dss.base.tasks import TaskSet
 from dss.server.backing_store import batching, listing
 from dss.server.backing_store.batching import Operation, OperationQueue, unix_ms
-from dss.server.backing_store.listing import SCANNED_KEYS_MAX, ScannedLine
+from dss.server.backing_store.listing import SCANNED_KEYS_MAX, KeyQuery, ScannedLine
 from dss.server.backing_store.ports import (
     KeyPage,
     MarkHolder,
@@ -99,6 +99,13 @@ _GLOB: Final = re.compile(r"[*?\[\]\\]")
 """Matches the characters that must be escaped in a SCAN pattern."""
 Counts = list[tuple[Group | Operation, int]]
 """The parts of a batch, each with the number of its commands."""
+
+
+class _Scanned(NamedTuple):
+    """The result of a KEYS operation, which may include expired and stale values."""
+
+    lines: list[ScannedLine]
+    after: str
 
 
 class RedisStore(OperationQueue):
@@ -188,6 +195,20 @@ class RedisStore(OperationQueue):
     async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
         suspects: Sequence[int] = await self._put(Operation(batching.AUDIT, slots=tuple(slots)))
         return suspects
+
+    def keys(self, prefix: str, after: str, limit: int) -> asyncio.Future[KeyPage]:
+        scan = self._put(Operation(batching.KEYS, query=KeyQuery(prefix, after, limit)))
+        return asyncio.ensure_future(self._key_page(scan))
+
+    async def _key_page(self, scan: asyncio.Future[_Scanned]) -> KeyPage:
+        """Filter a scan by the floors of its keys' slots, which Redis cannot compute from a key.
+
+        A floor only rises, so reading it after the scan cannot let a stale value pass.
+        """
+        lines, after = await scan
+        slots = tuple({slot_of(line.key) for line in lines})
+        floors = await self._put(Operation(batching.FLOORS, slots=slots)) if slots else {}
+        return listing.page(lines, floors, self.unix_ms(), after)
 
     def is_transferring(self) -> bool:
         return self._pipeline is not None and self._pipeline.is_transferring
@@ -416,11 +437,12 @@ class RedisStore(OperationQueue):
             escaped = _GLOB.sub(r"\\\g<0>", query.prefix)
             pattern = f"{self._prefix}line:{escaped}*"
             cursor, count = query.after or "0", query.limit
+            first = f"{self._prefix}slot:0"
+            return [("EVALSHA", sha, 1, first, cursor, pattern, count, SCANNED_KEYS_MAX)]
+        if kind == batching.FLOORS:
+            packed = struct.pack(f"<{len(operation.slots)}H", *operation.slots)
             slots = f"{self._prefix}slot:"
-            return [
-                ("EVALSHA", sha, 1, f"{slots}0", slots, cursor, pattern, count, SCANNED_KEYS_MAX,
-                 SLOTS)
-            ]  # fmt: skip
+            return [("EVALSHA", sha, 1, f"{slots}0", slots, packed)]
         if kind == batching.OWNER:
             return [("HMGET", f"{self._prefix}slot:{operation.slot}", "owner", "sequence")]
         if kind == batching.TOKENS:
@@ -488,7 +510,10 @@ class RedisStore(OperationQueue):
             acquired = {slot: number for slot, number in numbers.items() if number != WRONG_OWNER}
             self.finish_acquire(operation, None if -1 in replies else acquired)
         elif operation.kind == batching.KEYS:
-            operation.succeed(self._key_page(*replies[0]))
+            operation.succeed(self._scanned(*replies[0]))
+        elif operation.kind == batching.FLOORS:
+            floors = zip(operation.slots, replies[0], strict=True)
+            operation.succeed({slot: int(floor) for slot, floor in floors if floor is not None})
         elif operation.kind == batching.TOKENS:
             operation.succeed(replies[0][0] or b"")
         elif operation.kind == batching.SAVE_TOKENS:
@@ -503,18 +528,16 @@ class RedisStore(OperationQueue):
             self.finish(operation, status, bool(renewed), _stored(result) if line else bool(result))
         return refusal
 
-    def _key_page(self, cursor: bytes, lines: list[Any], slots: list[Any]) -> KeyPage:
-        floors = {n: int(floor or 0) for n, (sequence, floor) in enumerate(slots) if sequence}
+    def _scanned(self, cursor: bytes, lines: list[Any]) -> _Scanned:
         start = len(f"{self._prefix}line:".encode())
-        found = (
+        found = [
             ScannedLine(
                 key[start:].decode(), int(version), int(expiry or 0), (kind or b"").decode()
             )
             for key, version, expiry, kind in lines
             if version
-        )
-        after = "" if cursor == b"0" else cursor.decode()
-        return listing.page(found, floors, self.unix_ms(), after)
+        ]
+        return _Scanned(found, "" if cursor == b"0" else cursor.decode())
 
     def _refuse(self, operation: Operation, error: ResponseError) -> None:
         reason = self._describe(error)

@@ -159,6 +159,21 @@ def test_listing_keys__its_script_names_a_key(tmp_path: Path) -> None:
         run_with_acquired_slot(port, scenario)
 
 
+def test_listing_one_key__reads_only_its_slot(tmp_path: Path) -> None:
+    with redis_server(tmp_path) as port, admin(port) as client:
+
+        async def scenario(memory: BackingStore, begin: int) -> None:
+            slot = slot_of("k")
+            begin = (await memory.acquire_slots("me", 1, [slot]))[slot]
+            await memory.write(slot, "k", stored(begin + 1))
+            client.config_resetstat()
+            assert [name.key for name in (await memory.keys("", "", 10)).names] == ["k"]
+            # Periodic checks of the store can add a few.
+            assert client.info("commandstats")["cmdstat_hmget"]["calls"] < 20
+
+        run_with_acquired_slot(port, scenario)
+
+
 def test_full__writes_fail_and_other_operations_work(tmp_path: Path) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
         if client.info()["redis_version"] < "7":
