@@ -536,9 +536,12 @@ class Cache:
 
         This scans the whole backing store, so use it for inspection and not on a request path.
         """
-        async for page in self._pages("keys", prefix):
-            for key in page["keys"]:
+        async for page in self._key_pages(prefix):
+            for key in page:
                 yield key
+
+    def _key_pages(self, prefix: str) -> AsyncIterator[list[str]]:
+        return (page["keys"] async for page in self._pages("keys", prefix))
 
     async def delete_prefix(self, prefix: str, *, keep_control_state: bool | None = None) -> int:
         """Delete the cached values with this prefix, and return how many keys were deleted.

@@ -8,6 +8,7 @@ import asyncio
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Literal
 
@@ -176,6 +177,10 @@ class _ConsumerState:
         that task requests another or ends.
         """
         self._current: Message | None = None
+        self.is_blocking = False
+        """True if the loop's body runs in another thread, so that the event loop runs meanwhile."""
+        self._processed: list[Message] = []
+        """The messages of a blocking loop whose acks linger, so that they form one batch."""
         self._unprocessed: Message | None = None
         """The message that was being processed when the `async for` was left. It will be nacked."""
         self._yielded_s = 0.0
@@ -192,6 +197,7 @@ class _ConsumerState:
             return self
         state = _ConsumerState(self._queue, self._prefetch, self._idle, self._run_in_background)
         state._previous = self
+        state.is_blocking = self.is_blocking
         return state
 
     async def next(self) -> Message:
@@ -216,12 +222,19 @@ class _ConsumerState:
         self._consuming_task = task
         done, self._current = self._current, None
         if done is not None:
-            self._subscription.ack(done)
             # The next message may block the event loop. If it is redelivered, it may also have
             # crashed its last consumer.
-            if self._waiting and (
+            must_flush = bool(self._waiting) and (
                 self._waiting[0].deliveries > 1 or clock_s() - self._yielded_s >= ACK_LINGER_S
-            ):
+            )
+            if self.is_blocking and self._waiting and not must_flush:
+                self._ack_after_linger(done)
+            elif self._processed:
+                self._processed.append(done)
+                self._ack_processed()
+            else:
+                self._subscription.ack(done)
+            if must_flush:
                 await self._subscription.flush()
                 self._yielded_s = clock_s()
         if self._unprocessed is not None:
@@ -241,6 +254,24 @@ class _ConsumerState:
                 self._current = message
                 return message
 
+    def _ack_after_linger(self, message: Message) -> None:
+        """Acknowledge a message within ACK_LINGER_S, or earlier if the client closes."""
+        if not self._processed:
+            self._subscription.loop.call_later(ACK_LINGER_S, self._ack_processed)
+            self._queue.channel.last_requests.append(self._ack_before_close)
+        self._processed.append(message)
+
+    async def _ack_before_close(self) -> None:
+        self._ack_processed()
+        await self._subscription.settled(END_S)
+
+    def _ack_processed(self) -> None:
+        if self._processed:
+            self._subscription.ack(*self._processed)
+            self._processed.clear()
+            with suppress(ValueError):  # The closing client has taken it.
+                self._queue.channel.last_requests.remove(self._ack_before_close)
+
     def _sample(self) -> Sample:
         current = self._current  # It has started within ACK_LINGER_S of the last yield.
         running = [] if current is None else [Running(current, self._yielded_s, _OWN_LOOP)]
@@ -250,6 +281,7 @@ class _ConsumerState:
         if self._previous is not None:
             await self._previous.end("")
             self._previous = None
+        self._ack_processed()  # The leases of the other prefetched messages may have been lost.
         subscription = self._subscription
         if self._idle is not None:
             # The loop ends if nothing arrives, and a key's next message is delivered only after the
@@ -301,6 +333,7 @@ class _ConsumerState:
         if self._ending is None:
             self.interrupt()
             self._waiting.clear()
+            self._ack_processed()
             self._ending = asyncio.create_task(self._settle(reason))
         try:
             await asyncio.shield(self._ending)

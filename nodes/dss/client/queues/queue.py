@@ -459,8 +459,9 @@ class Queue:
         * `state`: how the task has ended, such as "failed".
         * `since`, `until`: the range of the task's end, as datetimes or Unix seconds.
         """
-        async for status in task_lookups.history(self._requests, match):
-            yield status
+        async for page in task_lookups.history(self._requests, match):
+            for status in page:
+                yield status
 
     async def rerun(self, id: str) -> str:
         """Send an entry of the history again, or redrive a dead letter. Return the task's id.
@@ -492,14 +493,16 @@ class Queue:
 
         `search` and `substring` select letters as in `peek`.
         """
+        async for page in self._dead_pages(search, substring, match):
+            for letter in page:
+                yield letter
+
+    async def _dead_pages(
+        self, search: str | None, substring: bool, match: DeadLetterKeywords
+    ) -> AsyncIterator[list[DeadLetter]]:
         args = {**match, **task_lookups.search_arguments(search, substring)}
-        while True:
-            page = await self._requests.call("dead.list", args)
-            for one in page["items"]:
-                yield dead_letter_of(one)
-            if page.get("next") is None:
-                return
-            args["cursor"] = page["next"]
+        async for items in self._requests.pages("dead.list", args):
+            yield list(map(dead_letter_of, items))
 
     async def redrive(
         self,

@@ -5,7 +5,7 @@ HTTP API, and creates no tracing span.
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
@@ -29,6 +29,10 @@ from dss.client.transport.installation import Installation
 from dss.client.transport.retries import BACKOFF
 from dss.client.transport.stream import Stream
 
+LATER_PAGE_ITEMS: Final = 500
+"""A listing's first page is short, because many callers need no more. The others are longer,
+because the node requests each from all leaders.
+"""
 _WAIT_S_MAX: Final = WAIT_MS_MAX / 1_000
 _FLAGS: Final = ("unstarted", "snoozed", "draining", "before_start", "at_most_once")
 """The flags of a settlement that are sent only if they are set."""
@@ -176,6 +180,15 @@ class QueueRequests:
     ) -> list[Result]:
         visibility_ms = check_seconds("visibility", visibility)
         return await self.settle("extend", messages, check, visibility_ms=visibility_ms)
+
+    async def pages(self, op: str, args: dict[str, Any]) -> AsyncIterator[list[Any]]:
+        """Yield the items of each page of a listing."""
+        while True:
+            page = await self.call(op, args)
+            yield page["items"]
+            if page.get("next") is None:
+                return
+            args = args | {"cursor": page["next"], "limit": LATER_PAGE_ITEMS}
 
     async def settle(
         self,

@@ -175,7 +175,8 @@ def search_arguments(search: str | None, substring: bool) -> dict[str, Any]:
     return {} if search is None else {"search": search, "substring": bool(substring)}
 
 
-async def history(queue: QueueRequests, match: HistoryKeywords) -> AsyncIterator[TaskStatus]:
+async def history(queue: QueueRequests, match: HistoryKeywords) -> AsyncIterator[list[TaskStatus]]:
+    """Yield the pages of the ended tasks that meet all conditions."""
     known = HistoryKeywords.__annotations__
     if unknown := match.keys() - known:
         raise TypeError(f"history has no condition {min(unknown)!r}; it has: {', '.join(known)}")
@@ -184,13 +185,8 @@ async def history(queue: QueueRequests, match: HistoryKeywords) -> AsyncIterator
     for name in ("since", "until"):
         with suppress(KeyError):
             args[f"{name}_ms"] = _unix_ms(name, args.pop(name))
-    while True:
-        page = await queue.call("task.history", args)
-        for item in page["items"]:
-            yield status_of(item)
-        if page.get("next") is None:
-            return
-        args["cursor"] = page["next"]
+    async for items in queue.pages("task.history", args):
+        yield list(map(status_of, items))
 
 
 def _unix_ms(option: str, moment: datetime | float) -> int:

@@ -264,7 +264,7 @@ class Cache(Wrapper[caches.Cache]):
 
     def keys(self, prefix: str = "") -> Iterator[str]:
         """Yield the keys with this prefix, in no order. This scans the whole backing store."""
-        yield from self._loop.iterate(self._inner.keys(prefix))
+        yield from self._loop.iterate_pages(self._inner._key_pages(prefix))
 
     def delete_prefix(self, prefix: str, *, keep_control_state: bool | None = None) -> int:
         """Delete the keys with this prefix, and return their number."""

@@ -413,6 +413,11 @@ class LoopThread:
             while True:
                 yield self.run(following())
 
+    def iterate_pages[T](self, pages: AsyncIterator[list[T]]) -> Iterator[T]:
+        """Do as `iterate` for the items of a listing, with one switch of threads per page."""
+        for page in self.iterate(pages):
+            yield from page
+
     def close(self) -> None:
         """Release this process's locks, disconnect, fail pending calls, and end the I/O thread."""
         detect_fork()

@@ -14,6 +14,7 @@ from dss.client.keywords import (
     WireSendKeywords,
 )
 from dss.client.queues import queue as queues
+from dss.client.queues import task_lookups
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage, listed
@@ -241,7 +242,7 @@ class Queue(Wrapper[queues.Queue]):
 
     def history(self, **match: Unpack[HistoryKeywords]) -> Iterator[TaskStatus]:
         """Yield the ended tasks that meet all conditions in `match`, most recently sent first."""
-        yield from self._loop.iterate(self._inner.history(**match))
+        yield from self._loop.iterate_pages(task_lookups.history(self._inner._requests, match))
 
     def rerun(self, id: str) -> str:
         """Send an entry of the history again, or redrive a dead letter. Return the task's id."""
@@ -255,9 +256,7 @@ class Queue(Wrapper[queues.Queue]):
         **match: Unpack[DeadLetterKeywords],
     ) -> Iterator[DeadLetter]:
         """Yield all dead letters, or those that meet all conditions in `match`, page by page."""
-        yield from self._loop.iterate(
-            self._inner.dead_letters(search=search, substring=substring, **match)
-        )
+        yield from self._loop.iterate_pages(self._inner._dead_pages(search, substring, match))
 
     def redrive(
         self,

@@ -49,6 +49,7 @@ class Consumer:
     def __init__(self, loop: LoopThread, inner: consumer.Consumer) -> None:
         self._loop = loop
         self._inner = inner
+        inner._state.is_blocking = True
 
     def __iter__(self) -> Iterator[Message]:
         messages = self._inner.__aiter__()

@@ -26,6 +26,7 @@ TASK_DECODE_BYTES_MAX: Final = 64 * KIB
 """A listing decompresses or parses this much of a task's arguments, which takes about 1 ms."""
 _MALFORMED: Final = (ValueError, msgspec.DecodeError, RecursionError, zlib.error)
 _ABSENT: Final = Raw(b"null")
+_display_json: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
 
 
 class TaskView(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -219,5 +220,5 @@ def _text(value: Raw | str | None) -> str | None:
         return None
     if len(value) <= TASK_DECODE_BYTES_MAX:
         with suppress(*_MALFORMED):  # Producers differ in spaces, and some escape all but ASCII.
-            return cut_task_text(json.dumps(msgspec.json.decode(value), ensure_ascii=False))
+            return cut_task_text(_display_json(msgspec.json.decode(value)))
     return cut_task_text(str(memoryview(value)[: 4 * TASK_TEXT_CHARS_MAX + 4], errors="replace"))
