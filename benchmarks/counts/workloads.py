@@ -266,12 +266,17 @@ async def search(urls: Urls) -> AsyncIterator[Workload]:
     async def search_history() -> None:
         _expect([task async for task in queue.history(search="absent")], [])
 
+    def list_history() -> None:
+        _expect(len(list(blocking.queue("searched").history())), SEARCHED)
+
     async with connect(urls["queue"]) as client:
         queue = client.queue("searched")
         await queue.create(history=TTL_S)
         await queue.send_many({"task": "mail", "args": [number]} for number in range(SEARCHED))
         await queue.purge()
         yield Workload("search-task", search_history, 3, SEARCHED)
+    with sync.connect(urls["queue"]) as blocking:
+        yield Workload("history-blocking", _blocking(list_history), 1, SEARCHED)
 
 
 async def dramatiq(urls: Urls) -> AsyncIterator[Workload]:
