@@ -129,6 +129,20 @@ async def queues(urls: Urls) -> AsyncIterator[Workload]:
             yield Workload(f"message-{IN_FLIGHT}", partial(deliver, IN_FLIGHT), 32, IN_FLIGHT)
 
 
+async def blocking_queues(urls: Urls) -> AsyncIterator[Workload]:
+    def fill() -> None:
+        queue.send_many([BODY] * TASKS)
+        received[:] = queue.receive(TASKS, wait=1)
+        _expect(len(received), TASKS)
+
+    received: list[Any] = []
+    with sync.connect(urls["queue"]) as client:
+        queue = client.queue("blocking")
+        queue.create()
+        ack = _blocking(lambda: queue.ack(received.pop()))
+        yield Workload("ack-blocking", ack, TASKS, prepare=_blocking(fill))
+
+
 async def cache(urls: Urls) -> AsyncIterator[Workload]:
     keys = itertools.cycle(KEYS)
     unread_keys = itertools.cycle([f"unread-{key}" for key in KEYS])
@@ -319,7 +333,7 @@ async def celery(urls: Urls) -> AsyncIterator[Workload]:
 
 GROUPS = {
     "locks": (locks,),
-    "queues": (queues, search),
+    "queues": (queues, search, blocking_queues),
     "cache": (cache, django),
     "tasks": (worker, dramatiq, celery),
     "models": (models,),

@@ -27,8 +27,8 @@ ROWS = (
 )
 LOADS = (0.25, 0.5, 1.0, 2.0, 3.0)
 CORES = 0.1
-RELEASE = "9869a09"
-"""The default baseline: the revision of DSS 0.3.0."""
+RELEASE = "0d4205d5"
+"""The default baseline: the revision of DSS 0.4.0."""
 
 console = Console(highlight=False, soft_wrap=True)
 
