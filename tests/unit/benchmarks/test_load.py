@@ -47,7 +47,7 @@ def test_geometric_mean__covers_exactly_the_throughput_workloads():
     assert means(rounds) == []
 
 
-@pytest.mark.parametrize(("ratio", "mark"), [(0.3, "✔"), (0.7, "~"), (0.71, "✘")])
-def test_idle_cpu__must_fall_below_the_baseline(ratio, mark):
+@pytest.mark.parametrize(("ratio", "mark"), [(1.0, "✔"), (1.1, "~"), (1.11, "✘")])
+def test_idle_cpu__must_not_exceed_the_baseline(ratio, mark):
     (goal,) = targets.evaluate({"baseline": {"idle-cpu": [ratio]}})
     assert goal.mark == mark
