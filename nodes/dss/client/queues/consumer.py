@@ -16,6 +16,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, REASON_CHARS_MAX
 from dss.client.checks import Duration, check_seconds
 from dss.client.clock import clock_s
+from dss.client.errors import Closed
 from dss.client.queues.error_groups import LEAVES_NAMED_MAX, describe_leaf, leaves_of
 from dss.client.queues.heartbeat import Running, Sample
 from dss.client.queues.leases import Leases
@@ -116,6 +117,7 @@ class Consumer:
         The loop's unfinished messages are nacked or requeued. Inside `async with`, this does
         nothing, because `__aexit__` cleans up.
         """
+        self._loop = lambda: None
         if not self._entered:
             self._state.abandon()
             self._state = self._state.successor()
@@ -141,6 +143,7 @@ class _Iterator:
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
+        self._has_left = False
 
     def __aiter__(self) -> _Iterator:
         return self
@@ -148,8 +151,13 @@ class _Iterator:
     def __anext__(self) -> Coroutine[Any, Any, Message]:
         return self._consumer._state.next()
 
-    def __del__(self) -> None:
-        self._consumer._loop_left()
+    def leave(self) -> None:
+        """End the loop, unless it has ended already."""
+        if not self._has_left:
+            self._has_left = True
+            self._consumer._loop_left()
+
+    __del__ = leave
 
 
 class _ConsumerState:
@@ -190,6 +198,7 @@ class _ConsumerState:
         requeued.
         """
         self._ending: asyncio.Task[None] | None = None
+        self._is_client_closing = False
 
     def successor(self) -> _ConsumerState:
         """Return the state for the next `async for` over the same consumer."""
@@ -212,6 +221,7 @@ class _ConsumerState:
             self._loop = asyncio.get_running_loop()
             self._subscription = Subscription(self._leases)
             self._subscription.heartbeats.start(self._sample, UNLISTED_S)
+            self._queue.channel.last_requests.append(self._settle_before_close)
         task = asyncio.current_task(self._loop)
         if not (
             self._consuming_task is task
@@ -258,19 +268,19 @@ class _ConsumerState:
         """Acknowledge a message within ACK_LINGER_S, or earlier if the client closes."""
         if not self._processed:
             self._subscription.loop.call_later(ACK_LINGER_S, self._ack_processed)
-            self._queue.channel.last_requests.append(self._ack_before_close)
         self._processed.append(message)
 
-    async def _ack_before_close(self) -> None:
+    async def _settle_before_close(self) -> None:
+        """Leave only the current message leased, because the loop's body may still be using it."""
+        self._is_client_closing = True
         self._ack_processed()
+        self._subscription.release_unstarted()
         await self._subscription.settled(END_S)
 
     def _ack_processed(self) -> None:
         if self._processed:
             self._subscription.ack(*self._processed)
             self._processed.clear()
-            with suppress(ValueError):  # The closing client has taken it.
-                self._queue.channel.last_requests.remove(self._ack_before_close)
 
     def _sample(self) -> Sample:
         current = self._current  # It has started within ACK_LINGER_S of the last yield.
@@ -278,6 +288,8 @@ class _ConsumerState:
         return Sample("consume", 1, len(running), self._ending is not None, running)
 
     async def _receive(self) -> None:
+        if self._is_client_closing:
+            raise Closed
         if self._previous is not None:
             await self._previous.end("")
             self._previous = None
@@ -343,6 +355,8 @@ class _ConsumerState:
 
     async def _settle(self, reason: str) -> None:
         if self._loop is not None:
+            with suppress(ValueError):  # The closing client has taken it.
+                self._queue.channel.last_requests.remove(self._settle_before_close)
             self._subscription.spawn(self._fail(reason))
             await self._subscription.end(END_S)
 

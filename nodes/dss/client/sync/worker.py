@@ -53,12 +53,13 @@ class Consumer:
 
     def __iter__(self) -> Iterator[Message]:
         messages = self._inner.__aiter__()
-        while True:
-            try:
-                message = self._loop.run(messages.__anext__(), undo=self._inner._state.put_back)
-            except StopAsyncIteration:
-                return
-            yield message
+        try:
+            while True:
+                yield self._loop.run(messages.__anext__(), undo=self._inner._state.put_back)
+        except StopAsyncIteration:
+            return
+        finally:
+            messages.leave()  # A traceback can keep the iterator alive.
 
     def __next__(self) -> Message:
         try:

@@ -1,16 +1,18 @@
-"""The blocking client's iterators switch threads per page, and acknowledge in batches."""
+"""The blocking client's iterators switch threads per page, batch their acks, and leave no lease."""
 
 import asyncio
+import gc
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from dss.client import sync
+from dss.client import Closed, sync
 from dss.client.queues import consumer
 from dss.client.queues.requests import QueueRequests
 from dss.client.sync.loop_thread import _IoThread
+from helpers.clients.blocking_calls import TimeLimitError, interrupted_at
 from helpers.in_process.cache_client import run_blocking
 from helpers.in_process.queue_servers import run_with_queue_servers
 from helpers.waiting import wait_until
@@ -119,5 +121,49 @@ def test_client_closes_after_a_quick_message__its_ack_is_sent(monkeypatch):
             next(messages)
             closing.close()
             assert queue.stats()["acked"] == 1
+
+    run_with_queue_servers(lambda setting: asyncio.to_thread(blocking, setting.urls))
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("max_deliveries", [1, 20])
+def test_loop_is_interrupted_at_any_point__unseen_messages_are_requeued_unused(max_deliveries):
+    def consume(queue: sync.Queue, seen: list[int]) -> None:
+        for message in queue.consume():
+            seen += [message.body]
+
+    def scenario(queue: sync.Queue) -> None:
+        queue.create(max_deliveries=max_deliveries, visibility=3_600)
+        for step in range(20, 60):
+            queue.purge()
+            queue.send_many(range(8))
+            seen = []
+            # A traceback keeps the frames of the loop alive, as after an unhandled Ctrl-C.
+            with pytest.raises(TimeLimitError) as kept, interrupted_at(step):
+                consume(queue, seen)
+            wait_until("no lease is left", lambda: not queue.stats()["leased"])
+            left = queue.receive(8)
+            unseen = {one.body: one.tries for one in left if one.body not in seen}
+            assert unseen == dict.fromkeys(range(len(seen), 8), 1), (step, kept)
+            queue.ack(*left)
+
+    with_queue(0, scenario)
+    gc.collect()  # An interruption can precede the start of a call's coroutine.
+
+
+def test_client_closes_during_a_loop__prefetched_messages_are_requeued_and_the_loop_fails():
+    def blocking(urls: list[str]) -> None:
+        with sync.connect(urls) as client, sync.connect(urls) as closing:
+            queue = client.queue("q")
+            queue.create()
+            queue.send_many(range(4))
+            messages = closing.queue("q").consume()
+            next(messages)
+            next(messages)
+            closing.close()
+            # The current message may still be in use, so it keeps its lease.
+            assert {one.body: one.tries for one in queue.receive(4)} == {2: 1, 3: 1}
+            with pytest.raises(Closed):
+                next(messages)
 
     run_with_queue_servers(lambda setting: asyncio.to_thread(blocking, setting.urls))
