@@ -130,17 +130,15 @@ async def queues(urls: Urls) -> AsyncIterator[Workload]:
 
 
 async def blocking_queues(urls: Urls) -> AsyncIterator[Workload]:
-    def fill() -> None:
-        queue.send_many([BODY] * TASKS)
-        received[:] = queue.receive(TASKS, wait=1)
-        _expect(len(received), TASKS)
+    def cycle() -> None:
+        queue.send(BODY)
+        [message] = queue.receive(wait=1)
+        queue.ack(message)
 
-    received: list[Any] = []
     with sync.connect(urls["queue"]) as client:
         queue = client.queue("blocking")
         queue.create()
-        ack = _blocking(lambda: queue.ack(received.pop()))
-        yield Workload("ack-blocking", ack, TASKS, prepare=_blocking(fill))
+        yield Workload("message-blocking", _blocking(cycle), steps=100)
 
 
 async def cache(urls: Urls) -> AsyncIterator[Workload]:

@@ -6,6 +6,8 @@ ADMISSION_HEADER: Final = "DSS-Admission"
 """A node sends this handshake header if it accepts BACKLOG_OP, and urgent requests beyond the limit
 on requests in flight.
 """
+TAGS_HEADER: Final = "DSS-Receive-Tags"
+"""A node sends this handshake header if CANCEL_OP can undo a receive that has a `tag`."""
 BACKLOG_OP: Final = "backlog"
 """The stream operation that reports a client's unsent and abandoned requests."""
 SHED_REASON: Final = "queue_delay"

@@ -13,6 +13,7 @@ from dss.base.errors import Conflict, DssError, Indeterminate, Invalid
 from dss.base.heartbeats import SNOOZED_REASON
 from dss.base.levels import TASK_RECORDS_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, REASON_CHARS_MAX, WAIT_MS_MAX
+from dss.client.affinity import in_direct_call, to_io_thread
 from dss.client.checks import Duration, check_seconds, check_wait
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
@@ -106,12 +107,18 @@ class QueueRequests:
             left_s = min(_WAIT_S_MAX, end_s - sent_s)
             args["wait_ms"] = round(1_000 * left_s) if left_s > 0 else 0
             response = await self.call("receive", args, self._on_late_messages)
-            # The response's arrival proves nothing: it may have waited in the network, or in the
-            # socket of a paused process.
-            self.leased_after_s = sent_s + response.get("waited_ms", 0) / 1_000
-            messages = messages_of(response)
+            try:
+                # The response's arrival proves nothing: it may have waited in the network, or in
+                # the socket of a paused process.
+                self.leased_after_s = sent_s + response.get("waited_ms", 0) / 1_000
+                messages = messages_of(response)
+            except BaseException:
+                if in_direct_call():  # A signal handler has interrupted the calling thread.
+                    self.channel.post(self._on_late_messages, response)
+                raise
             if messages or clock_s() >= end_s:
                 return messages
+            await to_io_thread()
             await asyncio.sleep(BACKOFF.initial_s)  # a node that is shutting down responds early
 
     def _on_late_messages(self, body: Any) -> None:

@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.limits import KIB, STREAM_OUTBOX_BYTES_MAX
+from dss.base.overload import CANCEL_OP
 from dss.base.sockets import SendProgress
 from dss.base.websocket import (
     ABNORMAL_CLOSURE,
@@ -215,6 +216,12 @@ class BlockingConnection(FrameParser):
             if error.errno is None:
                 raise
             raise BrokenError(str(error)) from None
+
+    def undo_receive(self, tag: int) -> None:
+        """Have the node requeue the messages of the last request, however far that has come."""
+        self._next_mask = masks().__next__  # An exception may have ended the generator.
+        with suppress(OSError, BrokenError):  # The visibility timeout then requeues them.
+            self._send_probe((CANCEL_OP, {"request": REQUEST_ID, "tag": tag}))
 
     def _watch(self, request: InFlight, ticks_passed: int) -> Response:
         """Wait for a response that is late or large, and apply the health policy meanwhile."""

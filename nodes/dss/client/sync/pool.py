@@ -7,6 +7,7 @@ stream, and the pool may open another connection in the background.
 """
 
 import asyncio
+import itertools
 import logging
 import weakref
 from collections import deque
@@ -16,7 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from dss.base.errors import DssError, Indeterminate
-from dss.base.limits import STREAM_HEARTBEAT_S
+from dss.base.limits import QUEUES_MAX, STREAM_HEARTBEAT_S
 from dss.base.tasks import PeriodicTimer
 from dss.base.websocket import GOING_AWAY
 from dss.client.clock import clock_s
@@ -48,9 +49,15 @@ LOST_PAUSE_S: Final = 1.0
 REFUSED_PAUSE_S: Final = 10.0
 """How long a pool opens no connection after it has failed to open one."""
 
+LISTED_S: Final = 10.0
+"""A queue's receives use the stream once in this time. The node then lists the client as a
+consumer even after the pool has closed its idle connections, as it does during a long job.
+"""
+
 Post = Callable[..., object]
 """`post(callback, *args)` schedules a callback in the I/O thread."""
 
+_tags: Final = itertools.count(1)
 _log = logging.getLogger("dss.client")
 
 
@@ -81,6 +88,12 @@ class ConnectionPools:
         if pool is None:
             self._post(self._create, stream, opened)
             return None
+        tag = 0
+        if op == "receive":
+            if not (opened.has_receive_tags and pool.is_listed(args["queue"])):
+                return None
+            tag = next(_tags)
+            args = args | {"tag": tag}
         connection = pool.take()
         if connection is None:
             return None
@@ -92,6 +105,8 @@ class ConnectionPools:
         try:
             response = connection.request(item, op, args, deadline_s, should_stop)
         except BaseException as error:
+            if tag:
+                connection.undo_receive(tag)
             pool.discard(connection)
             if not isinstance(error, BrokenError):
                 raise
@@ -100,7 +115,7 @@ class ConnectionPools:
             if error.code == GOING_AWAY:
                 return None
             return Indeterminate(f"no response from {opened.target.url.origin()}: {error}")
-        pool.idle.append(connection)
+        pool.idle += (connection,)  # A call here could run a signal handler, and lose the response.
         return response
 
     def close(self) -> None:
@@ -142,6 +157,7 @@ class _Pool:
         self._post = post
         self._stream = stream
         self._target = opened.target
+        self._listed_until_s: dict[str, float] = {}
         self._missed_s = clock_s()
         self._paused_until_s = 0.0
         self._opening = False
@@ -165,6 +181,16 @@ class _Pool:
         if self._missed_s - missed_s < DEMAND_S and self._may_grow():
             self._post(self._grow)
         return None
+
+    def is_listed(self, queue: str) -> bool:
+        """Return False if the next receive from `queue` must use the stream. See LISTED_S."""
+        now_s = clock_s()
+        if now_s < self._listed_until_s.get(queue, 0.0):
+            return True
+        if len(self._listed_until_s) >= QUEUES_MAX:  # The entries of deleted queues pile up.
+            self._listed_until_s.clear()
+        self._listed_until_s[queue] = now_s + LISTED_S
+        return False
 
     def discard(self, connection: BlockingConnection) -> None:
         """End a connection whose request has not completed."""

@@ -77,7 +77,7 @@ class Queue(Wrapper[queues.Queue]):
         """Receive up to `max` messages, waiting up to `wait` seconds. Ctrl-C loses no message."""
         queue = self._inner
         receive = queue.receive(max, wait=wait, visibility=visibility)
-        return self._loop.run(
+        return self._loop.run_direct(
             receive, undo=lambda messages: queue.release(*messages, unstarted=True)
         )
 

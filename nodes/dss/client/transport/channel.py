@@ -112,6 +112,7 @@ class Channel:
             http.on_congested = self.throttle.suspect_overload
         self._http = http
         self._affinity = affinity
+        self.post = affinity.post
         self._http_until_s = 0.0
         self._background_tasks = TaskSet()
         self.last_requests: list[Callable[[], Coroutine[Any, Any, None]]] = []
@@ -159,11 +160,12 @@ class Channel:
         started_s = clock_s()
         deadline_s = started_s + timeout_s
         first = None
-        # Only the stream can cancel a request and deliver its late response.
-        if on_late_response is None and in_direct_call():
+        # Only the stream can deliver a late response. A direct receive is undone by its tag.
+        if (on_late_response is None or op == "receive") and in_direct_call():
             outcome = self.request_directly(op, args, deadline_s)
-            if isinstance(outcome, tuple) and (outcome[0] < 400 or outcome[0] in accept):
-                return outcome
+            match outcome:  # A call here could run a signal handler, and lose the response.
+                case (status, _) if status < 400 or status in accept:
+                    return outcome
             if isinstance(outcome, Indeterminate):
                 if clock_s() >= deadline_s:
                     raise CallTimeoutError

@@ -15,7 +15,7 @@ from yarl import URL
 
 from dss.base.installation import INSTALLATION_HEADER
 from dss.base.limits import STREAM_OUTBOX_BYTES_MAX
-from dss.base.overload import ADMISSION_HEADER
+from dss.base.overload import ADMISSION_HEADER, TAGS_HEADER
 from dss.base.websocket import WebSocketConnection, accept_key
 from dss.client.transport.http import leave_refusing_node
 
@@ -68,6 +68,11 @@ class Opened:
     def has_admission(self) -> bool:
         """True if the node sent ADMISSION_HEADER."""
         return ADMISSION_HEADER in self._response.headers
+
+    @property
+    def has_receive_tags(self) -> bool:
+        """True if the node sent TAGS_HEADER."""
+        return TAGS_HEADER in self._response.headers
 
     def release(self) -> None:
         self.end.abort()

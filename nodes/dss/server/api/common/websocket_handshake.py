@@ -11,7 +11,7 @@ from typing import Final
 from aiohttp import web
 
 from dss.base.installation import INSTALLATION_HEADER
-from dss.base.overload import ADMISSION_HEADER
+from dss.base.overload import ADMISSION_HEADER, TAGS_HEADER
 from dss.base.websocket import accept_key
 
 _VERSION: Final = "13"
@@ -29,6 +29,7 @@ async def upgrade(request: web.Request, installation: str = "") -> web.StreamRes
         "Connection": "Upgrade",
         "Sec-WebSocket-Accept": _accept(request),
         ADMISSION_HEADER: "1",
+        TAGS_HEADER: "1",
     }
     if installation:
         headers[INSTALLATION_HEADER] = installation

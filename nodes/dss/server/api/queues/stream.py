@@ -30,7 +30,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -68,6 +68,7 @@ from dss.server.config.scopes import QUEUE_RECEIVE
 from dss.server.core.machine import Result
 from dss.server.core.queues.commands import Results, TaskResult
 from dss.server.services.queues.receive.consumers import Client
+from dss.server.services.queues.receive.downlinks import deliveries_of
 from dss.server.services.queues.scheduler import LINGER_S
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.types import Leased, Outcome
@@ -104,6 +105,15 @@ class _Request(msgspec.Struct, frozen=True, gc=False):
     single: bool = False
     wait_ms: int = 0
     results: Results = ()
+    tag: int = 0
+
+
+class _Tagged(NamedTuple):
+    """The messages of a receive that its client may still undo."""
+
+    tag: int
+    queue: str
+    deliveries: list[tuple[int, int, int]]
 
 
 class _Batch(msgspec.Struct):
@@ -149,6 +159,7 @@ class QueueStream(StreamDispatcher):
         """
         self._polls: dict[int, asyncio.Task[None]] = {}
         """The task of each receive request that is long polling, by request id."""
+        self._last_tagged: _Tagged | None = None
         self._hint_checks = 0
         self._hint_due_s: dict[str, float] = {}
         self._unread_lock = asyncio.Lock()
@@ -190,7 +201,7 @@ class QueueStream(StreamDispatcher):
         return True
 
     def _receive(self, request_id: int, args: ReceiveArgs, size: int) -> bool:
-        request = _Request(request_id, range(args.max), wait_ms=args.wait_ms)
+        request = _Request(request_id, range(args.max), wait_ms=args.wait_ms, tag=args.tag)
         self._add_to_batch(("receive", args.queue, (args.visibility_ms, args.provisional)), request)
         self._batched_receives[request_id] = False
         return True
@@ -205,8 +216,17 @@ class QueueStream(StreamDispatcher):
         elif args.request in self._polls:
             # Defer the cancellation, because the task may not have started yet.
             self._loop.call_soon(self._polls[args.request].cancel)
+        if args.tag:
+            # This follows the cancellation, because the task may respond before that.
+            self._loop.call_soon(self._undo_receive, args.tag)
         self.connection.respond(request_id, 200, {})
         return False
+
+    def _undo_receive(self, tag: int) -> None:
+        last = self._last_tagged
+        if last is not None and last.tag == tag:
+            self._last_tagged = None
+            self._service.undo_receive(last.queue, self._client, last.deliveries)
 
     def _settle(self, op: str, request_id: int, args: Any, size: int) -> bool:
         receipts = parse_receipts(args)
@@ -425,7 +445,7 @@ class QueueStream(StreamDispatcher):
         while waiting and given < len(taken):
             request = waiting.popleft()
             max_messages = 0 if self._batched_receives[request.request_id] else len(request.items)
-            self._finish_receive(request, taken[given : given + max_messages])
+            self._finish_receive(queue, request, taken[given : given + max_messages])
             given += max_messages
         if given < len(taken):
             self._service.release_undelivered(queue, taken[given:])
@@ -436,7 +456,7 @@ class QueueStream(StreamDispatcher):
         `skip` is True if the request was cancelled or does not want to wait.
         """
         if skip:
-            self._finish_receive(request, [])
+            self._finish_receive(queue, request, [])
             return
         work = self._run_poll(queue, options, request)
         self._polls[request.request_id] = self.spawn(
@@ -462,11 +482,11 @@ class QueueStream(StreamDispatcher):
                 on_wake if provisional else None,
             )
         except asyncio.CancelledError:
-            self._finish_receive(request, [])
+            self._finish_receive(queue, request, [])
             raise
         finally:
             del self._polls[request.request_id]
-        self._finish_receive(request, taken, int(1_000 * (woken_s - began_s)))
+        self._finish_receive(queue, request, taken, int(1_000 * (woken_s - began_s)))
 
     async def _lease(
         self,
@@ -507,8 +527,10 @@ class QueueStream(StreamDispatcher):
                 await asyncio.sleep(UNREAD_POLL_S)
 
     def _finish_receive(
-        self, request: _Request, taken: Sequence[Leased], waited_ms: int = 0
+        self, queue: str, request: _Request, taken: Sequence[Leased], waited_ms: int = 0
     ) -> None:
+        if request.tag:
+            self._last_tagged = _Tagged(request.tag, queue, list(deliveries_of(taken)))
         body = _encode(self._render_received(taken, waited_ms))
         if len(body) > SMALL_RESPONSE_BYTES:
             self.connection.flow.add_unread(len(body))

@@ -57,6 +57,8 @@ class SendArgs(StreamMessage, forbid_unknown_fields=True, kw_only=True):
 
 class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
     queue: str
+    tag: int = 0
+    """If not 0, a `cancel` with this tag requeues the messages even after the response."""
 
 
 class StreamResult(ResultFields, forbid_unknown_fields=True, kw_only=True, gc=False):
@@ -79,6 +81,7 @@ class SettingsArgs(msgspec.Struct, forbid_unknown_fields=True):
 
 class CancelArgs(msgspec.Struct, forbid_unknown_fields=True):
     request: int
+    tag: int = 0
 
 
 class StreamReceived(msgspec.Struct, omit_defaults=True, gc=False):

@@ -492,6 +492,13 @@ class QueueService:
         """Requeue messages that `receive` leased but that never reached the client."""
         self._receiver.release_undelivered(queue, leased)
 
+    def undo_receive(
+        self, queue: str, client: Client, deliveries: Sequence[tuple[int, int, int]]
+    ) -> None:
+        """Requeue the messages of a response that `client` has discarded."""
+        self.consumers.of(queue, client).settle(len(deliveries))
+        self._receiver.release_deliveries(queue, deliveries)
+
     def _became_ready(self, queue: str, partition: int) -> None:
         self._scheduler.became_ready(queue, partition)
         self._receiver.unknown_tasks.watch(queue, partition)

@@ -93,12 +93,14 @@ class Leases:
         renewed_s: when the client last received a message or extended a lease.
         visibility_ms: the length of that lease, or None for the queue's default.
         known: see `Heartbeat.known`.
+        received: counts the settled messages too, and those of connections that have closed.
     """
 
-    __slots__ = ("__weakref__", "count", "known", "renewed_s", "visibility_ms")
+    __slots__ = ("__weakref__", "count", "known", "received", "renewed_s", "visibility_ms")
 
     def __init__(self) -> None:
         self.count = 0
+        self.received = 0
         self.known: Sequence[int] = ()
         self.renewed_s = 0.0
         self.visibility_ms: int | None = None
@@ -115,15 +117,15 @@ class Consumer:
     """
 
     __slots__ = (
-        "active_s", "client", "is_worker", "latest", "leases", "listed_until_s", "received",
-        "since_s", "waiting",
+        "active_s", "client", "is_worker", "latest", "leases", "listed_until_s", "since_s",
+        "waiting",
     )  # fmt: skip
 
     def __init__(self, client: Client, leases: Leases) -> None:
         self.client = client
         self.leases = leases
         self.since_s = self.active_s = monotonic()
-        self.waiting = self.received = 0
+        self.waiting = 0
         self.is_worker = False
         self.latest: list[tuple[int, int, int]] = []
         self.listed_until_s = 0.0
@@ -147,8 +149,8 @@ class Consumer:
         self.waiting -= 1
         self.active_s = monotonic()
         if count:
-            self.received += count
             leases = self.leases
+            leases.received += count
             leases.count += count
             leases.renewed_s, leases.visibility_ms = self.active_s, visibility_ms
 
@@ -303,7 +305,7 @@ class Consumers:
                 _address(one.client),
                 one.client.protocol,
                 one.waiting > 0,
-                one.received,
+                one.leases.received,
                 int(1_000 * (now_s - one.active_s)),
                 int(1_000 * (now_s - one.since_s)),
                 one.client.process or None,
@@ -338,13 +340,16 @@ class Consumers:
 def _merged(connections: Iterable[ConsumerView]) -> list[ConsumerView]:
     """Combine each client's connections. The one that is in use supplies the node and address."""
     clients: dict[str, ConsumerView] = {}
+    counted: set[tuple[str, str]] = set()
     for one in sorted(connections, key=lambda one: (not one.waiting, one.idle_ms)):
         first = clients.setdefault(one.id, one)
         if first is not one:
-            first.received += one.received
+            if (one.id, one.node) not in counted:  # A node has one count for each client.
+                first.received += one.received
             first.working = first.working or one.working
             first.idle_ms = min(first.idle_ms, one.idle_ms)
             first.connected_ms = max(first.connected_ms, one.connected_ms)
+        counted.add((one.id, one.node))
     return list(clients.values())
 
 

@@ -336,10 +336,13 @@ class Receiver:
 
         The failed delivery does not count toward a message's limit on delivery attempts.
         """
+        self.release_deliveries(queue, deliveries_of(leased))
+
+    def release_deliveries(self, queue: str, messages: Iterable[tuple[int, int, int]]) -> None:
+        """Do as `release_undelivered` for the result of `deliveries_of`."""
         by_partition: dict[int, list[tuple[int, int]]] = {}
-        for one in leased:
-            delivery = (one.delivered.sequence, one.delivered.receipt_number)
-            by_partition.setdefault(one.partition, []).append(delivery)
+        for partition, sequence, receipt_number in messages:
+            by_partition.setdefault(partition, []).append((sequence, receipt_number))
         for partition, deliveries in by_partition.items():
             self._tasks.spawn(self._release(partition, queue, tuple(deliveries)))
 
