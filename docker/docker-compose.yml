@@ -13,7 +13,7 @@ x-hardened: &hardened
 x-node: &node
   <<: *hardened
   extends: {file: settings-guard.yml, service: "settings${REDIS_PASSWORD:+${CLUSTER_SECRET:+${RAFT_PEERS:+${QUEUE_NODES:+${CACHE_PEERS:+-present}}}}}"}
-  image: dss-node:0.4.0
+  image: dss-node:0.5.0
   user: "10001:10001"
   tmpfs: ["/tmp:size=16m,mode=1777"]
   networks: [front, internal]

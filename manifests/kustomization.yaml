@@ -15,4 +15,4 @@ resources:
 - keep.yaml
 images:
 - name: dss-operator
-  newTag: 0.4.0
+  newTag: 0.5.0

@@ -41,7 +41,7 @@ spec:
         tolerationSeconds: 30
       containers:
       - name: operator
-        image: dss-operator:0.4.0
+        image: dss-operator:0.5.0
         imagePullPolicy: IfNotPresent
         env:
         - name: WATCH_NAMESPACE
@@ -59,7 +59,7 @@ spec:
             fieldRef:
               fieldPath: status.podIP
         - name: NODE_IMAGE
-          value: dss-node:0.4.0
+          value: dss-node:0.5.0
         - name: LOG_FORMAT
           value: json
         ports:

@@ -3,8 +3,8 @@ apiVersion: v2
 name: dss-operator
 description: 'The operator of DSS: locks, durable queues and a coherent cache in one cluster'
 type: application
-version: 0.4.0
-appVersion: 0.4.0
+version: 0.5.0
+appVersion: 0.5.0
 kubeVersion: '>=1.31.0-0'
 keywords:
 - locks

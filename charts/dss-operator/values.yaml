@@ -11,7 +11,7 @@ image:
 
 # The image of a new DSSCluster without `spec.image`, including your registry. Existing clusters
 # keep their image.
-nodeImage: dss-node:0.4.0
+nodeImage: dss-node:0.5.0
 
 # Registry credentials, as Secrets in the release's namespace: `[{name: my-registry}]`.
 imagePullSecrets: []

@@ -10,7 +10,7 @@ spec:
       terminationGracePeriodSeconds: 75
       containers:
         - name: worker
-          image: dss-node:0.4.0 # it includes the SDK
+          image: dss-node:0.5.0 # it includes the SDK
           command: [dss, worker, "mailer:worker", "--health=:8080"]
           # In a rollout, running tasks get a minute to finish. Longer ones start again on a new
           # worker, without using up an attempt.

@@ -9,4 +9,4 @@ resources:
 - operator.yaml
 images:
 - name: dss-operator
-  newTag: 0.4.0
+  newTag: 0.5.0

@@ -5,7 +5,7 @@ kind: DSSCluster
 metadata:
   name: demo
 spec:
-  image: dss-node:0.4.0
+  image: dss-node:0.5.0
   featureLevelMax: 0
   lock:
     replicas: 3

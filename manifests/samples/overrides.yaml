@@ -29,7 +29,7 @@ spec:
       spec:
         containers:
           - name: disk-usage # any other name adds a sidecar
-            image: dss-node:0.4.0
+            image: dss-node:0.5.0
             command: [sh, -c, "trap exit TERM; while :; do du -s /data >/report/usage; sleep 60 & wait; done"]
             resources:
               requests: {cpu: 10m, memory: 16Mi}

@@ -10,4 +10,4 @@ pytest, because DSS contains a plugin.
 """
 
 # pyproject.toml and the Makefile read this line. After changing it, run `make generate`.
-__version__ = "0.4.0"
+__version__ = "0.5.0"
