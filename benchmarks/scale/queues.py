@@ -105,7 +105,7 @@ async def workers(meter: Meter, count: int) -> None:
         return json.loads(await get(meter, f"/v1/queues:{path}"))["items"]
 
     async def until_listed(path: str) -> None:
-        while len(await listed(path)) < count:  # noqa: ASYNC110
+        while len(await listed(path)) < count:  # noqa: ASYNC110 (a listing has no event)
             await asyncio.sleep(0.2)
 
     async with meter.client() as client, AsyncExitStack() as stack:
