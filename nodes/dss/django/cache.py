@@ -20,7 +20,13 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from dss.base.errors import Conflict, DssError, Invalid, TooLarge
-from dss.base.limits import BATCH_ITEMS_MAX, CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
+from dss.base.limits import (
+    BATCH_ITEMS_MAX,
+    CACHE_TTL_MS_MAX,
+    CACHE_TTL_MS_MIN,
+    NAME_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
 from dss.base.names import fitting_key
 from dss.base.redaction import conceal
 from dss.client.cache.requests import OUTAGE_ERRORS
@@ -520,12 +526,23 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def iter_keys(
         self, search: str, itersize: int | None = None, *, version: int | None = None
     ) -> Iterator[str]:
-        """Yield the keys that match a Redis pattern. The nodes choose the page size."""
+        """Yield the keys that match a Redis pattern. The nodes choose the page size.
+
+        Raises:
+            Invalid: the pattern may match a key that is too long to be stored under its own name.
+        """
         start = self.make_key("", version=version)
         for key in self._matching(self._pattern(search, version, None)):
-            if shortened_head(key) is None:
-                made = key.removeprefix(self._prefix)
-                yield self._reverse_key(made) if self._reverse_key else made.removeprefix(start)
+            if shortened_head(key) is not None:
+                # If the list omitted this key, a caller that deletes the listed keys would leave a
+                # stale value. The error does not quote the key, which may be a secret.
+                raise Invalid(
+                    f"the pattern may match a key of over {NAME_BYTES_MAX} bytes with its prefix, "
+                    "which is stored as a hash and cannot be listed: use delete_pattern() to "
+                    "delete keys, narrow the start of the pattern, or shorten such keys"
+                )
+            made = key.removeprefix(self._prefix)
+            yield self._reverse_key(made) if self._reverse_key else made.removeprefix(start)
 
     @may_ignore_outage
     def delete_pattern(

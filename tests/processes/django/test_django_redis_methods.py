@@ -9,6 +9,7 @@ import pytest
 from django.conf import settings
 from redis.exceptions import LockError, LockNotOwnedError
 
+from dss.base.errors import Invalid
 from dss.django import DssCache
 from dss.django import cache as dss_django
 from helpers.processes.dss_up import environment
@@ -119,10 +120,25 @@ def test_patterns__stay_within_the_prefix_and_version_and_reach_long_keys(cache)
     long = "user:" + "é" * 200 + ":cart"
     cache.set_many(dict.fromkeys(["user:1:cart", "user:1:name", "page:/a?b", long], 1))
     cache.set("user:1:cart", 1, version=2)
-    assert sorted(cache.keys("*")) == ["page:/a?b", "user:1:cart", "user:1:name"]
+    assert cache.keys("page*") == ["page:/a?b"]
     assert cache.delete_pattern("*", prefix="*") == 0
     assert cache.delete_pattern("user:*:cart") == 2
     assert cache.get(long) is None
     assert cache.delete_pattern("page:/a\\?*") == 1
     assert list(cache.iter_keys("*")) == ["user:1:name"]
     assert cache.keys("user*", version=2) == ["user:1:cart"]
+
+
+@pytest.mark.filterwarnings("ignore:Cache key will cause errors")
+@pytest.mark.parametrize("options", [{}, {"IGNORE_EXCEPTIONS": True}], ids=str)
+def test_listing_that_may_match_a_long_key__is_refused(cluster, cache, options):
+    cache = DssCache(cluster.endpoints(), {"KEY_PREFIX": cache.key_prefix, "OPTIONS": options})
+    long = "page:secret" + "x" * 300
+    cache.set_many({"page:short": 1, long: 1, "user:large": bytes(2 << 20)})
+    for listing in (cache.keys, cache.iter_keys):
+        with pytest.raises(Invalid, match="delete_pattern") as refusal:
+            list(listing("page:*"))
+        assert "secret" not in str(refusal.value)
+    assert cache.keys("page:sh*") == ["page:short"]
+    assert cache.delete_pattern("page:*") == 2
+    assert cache.keys("*") == ["user:large"]
