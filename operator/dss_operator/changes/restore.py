@@ -21,6 +21,8 @@ _STATE: Final = f"/v1/raft/groups/{META_GROUP}/state"
 class _Metadata(msgspec.Struct):
     origin: tuple[str, int] | None = None
     """The backup's name, and the Unix time of the restore in microseconds."""
+    table: tuple[msgspec.Raw, ...] = ()
+    """The partition table, which a restore creates only after it has stored the cache values."""
 
 
 async def check_restore(context: ReconcileContext, nodes: NodeClient, created: float) -> None:
@@ -44,7 +46,8 @@ async def check_restore(context: ReconcileContext, nodes: NodeClient, created: f
         at = datetime.fromtimestamp(restored_us / 1e6, UTC)
         summary = f"restored from backup {backup} at {at:%Y-%m-%d %H:%M:%S} UTC"
         if at.timestamp() >= created:
-            context.findings.restored = (True, f"{summary} (path {path})")
+            if metadata.table:
+                context.findings.restored = (True, f"{summary} (path {path})")
             return
         earlier = f", which was {summary}"
     context.findings.restored = (

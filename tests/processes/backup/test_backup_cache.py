@@ -20,6 +20,7 @@ from dss.server.storage.cache_files import CACHE_SEED_NAME
 from dss.testing import run_until_empty
 from helpers.processes.dss_up import dss, request
 from helpers.processes.nodes import NodeProcesses
+from helpers.processes.redis_server import RedisProcess
 
 pytestmark = pytest.mark.slow
 
@@ -126,6 +127,27 @@ def test_copy_is_deleted_during_a_cache_outage__the_queues_start(backups, tmp_pa
         shutil.rmtree(nodes.data_dir / leader / CACHE_SEED_NAME, ignore_errors=True)
         url = f"{nodes.url('queue-1')}/readyz"
         nodes.until(lambda: request("GET", url).status == 200, "the queues are ready", 90)
+
+
+def test_store_is_too_small__the_queues_wait_until_every_value_fits(backups, tmp_path):
+    with (
+        RedisProcess(tmp_path / "redis", ("--maxmemory", "8mb")) as redis,
+        cluster_at(tmp_path / "new", (1, 1, 1), MEMORY_URL=f"redis://{redis.address}") as nodes,
+    ):
+        start_without_cache(nodes, backups[0])
+        nodes.start_node("cache-1")
+        url = f"{nodes.url('queue-1')}/readyz"
+        nodes.until(
+            lambda: "maxmemory" in str(nodes.logs["lock-1"]) or request("GET", url).status == 200,
+            "the restore waits or ends",
+            90,
+        )
+        assert request("GET", url).status == 503
+
+        redis.call("CONFIG", "SET", "maxmemory", "64mb")
+        wait_until_restored(nodes)
+        with sync.connect(nodes.urls("cache")) as client:
+            assert client.cache.get_many([*REVOKED, *LARGE]) == REVOKED | LARGE
 
 
 def test_cluster_without_queue_nodes__gets_its_values_back(tmp_path):

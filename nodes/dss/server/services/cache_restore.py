@@ -11,12 +11,14 @@ no table. There, only the lock node that bootstrapped the cluster sends the valu
 
 import asyncio
 import logging
+from collections import deque
 from typing import Final
 
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.base.tasks import BackgroundService, supervised
+from dss.server.backing_store.ports import StoreFull
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.metadata.commands import Sync
 from dss.server.core.metadata.machine import MetaMachine
@@ -47,14 +49,14 @@ class CacheRestore(BackgroundService):
         self._consensus = consensus
         self._transport = transport
         self._config = config
-        self._sent = 0
+        self._unsent = deque(seed.manifest.cache)
         self._failures = 0
         self.is_pending = True
 
     @supervised
     async def _run(self) -> None:
         seed, manifest = self._seed, self._seed.manifest
-        while self._sent < len(manifest.cache) and not self._is_obsolete():
+        while self._unsent and not self._is_obsolete():
             if not self._config.cache_peers or not await asyncio.to_thread(seed.exists):
                 log.warning("backup %s is restored without its cache values", manifest.name)
                 break
@@ -104,13 +106,19 @@ class CacheRestore(BackgroundService):
         return status == 200 and not self._is_obsolete()
 
     async def _send_next(self) -> None:
-        manifest = self._seed.manifest
         nodes = [peer.id for peer in self._config.cache_peers if self._transport.peer(peer.id)]
         if not nodes:
             raise Unavailable("no cache node is connected")
-        data = await asyncio.to_thread(self._seed.read, manifest.cache[self._sent])
+        data = await asyncio.to_thread(self._seed.read, self._unsent[0])
         node = nodes[self._failures % len(nodes)]
-        await RESTORE.call(self._transport, node, data)
-        self._sent += 1
-        if self._sent == len(manifest.cache):
-            log.info("restored the cache values of backup %s", manifest.name)
+        try:
+            await RESTORE.call(self._transport, node, data)
+        except DssError as error:
+            if error.code == StoreFull.code:
+                # A full Redis still accepts control state. Try the other files first, so that their
+                # revocations are back even if the administrator gives up the remaining values.
+                self._unsent.rotate(-1)
+            raise
+        self._unsent.popleft()
+        if not self._unsent:
+            log.info("restored the cache values of backup %s", self._seed.manifest.name)

@@ -10,7 +10,7 @@ import msgspec
 
 import dss
 from dss.base.levels import FEATURE_LEVEL
-from dss.server.core.metadata.commands import Origin, State
+from dss.server.core.metadata.commands import Origin, Partition, Replica, State
 from dss_operator.clients.kube import Kube
 from dss_operator.clients.lease import Leadership
 from dss_operator.clients.node_client import NodeError, Trust
@@ -72,6 +72,8 @@ class FakeNodes:
         """Called before and after each membership change."""
         self.origin: tuple[str, int] | None = None
         """The backup that the data was restored from, and when."""
+        self.has_partition_table = True
+        """False while a restore is storing the backup's cache values."""
 
     def for_cluster(self) -> FakeNodes:
         return self
@@ -81,7 +83,8 @@ class FakeNodes:
 
     async def read(self, host: str, path: str, token: str) -> bytes:
         origin = Origin(*self.origin) if self.origin else None
-        return msgspec.msgpack.encode(State(version=1, origin=origin))
+        table = (Partition((Replica("queue-1", "0" * 32),)),) if self.has_partition_table else ()
+        return msgspec.msgpack.encode(State(version=1, table=table, origin=origin))
 
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]:
         self.tokens.add(token)

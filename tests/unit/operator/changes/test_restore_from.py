@@ -122,6 +122,20 @@ def test_outcome_of_the_restore__is_a_condition_and_an_event(
     run(scenario())
 
 
+def test_cache_values_are_not_stored_yet__the_cluster_is_still_restoring() -> None:
+    async def scenario() -> None:
+        lab = Lab(restoreFrom=CLAIM, monitoring=UNWATCHED)
+        lab.nodes.origin = ("made", CREATED_US + 1)
+        lab.nodes.has_partition_table = False
+        await lab.settle()
+        assert lab.condition("Restored") == ("Unknown", "Restoring")
+        lab.nodes.has_partition_table = True
+        await lab.settle()
+        assert lab.condition("Restored") == ("True", "Restored")
+
+    run(scenario())
+
+
 def test_bucket_with_a_private_ca__backup_and_restore_mount_the_bundle() -> None:
     def bundle(pod: Object, container: Object) -> Object:
         (path,) = (each["value"] for each in container["env"] if each["name"] == "AWS_CA_BUNDLE")

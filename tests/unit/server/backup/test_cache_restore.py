@@ -19,6 +19,7 @@ from helpers.instant_timers import instant
 from helpers.waiting import run
 
 REVOKED = "celery/revoked/1"
+FULL = Conflict(StoreFull.code, "the store is full")
 
 
 async def importer_for(service):
@@ -69,18 +70,17 @@ async def test_import__only_ordinary_values_have_aged_in_the_backup(key, ttl_ms,
 
 
 @instant
-async def test_import__skips_only_ordinary_values_that_do_not_fit(caplog):
-    full = Conflict(StoreFull.code, "full")
-    send = await importer_for(
-        scripted_service(side_effect=[full, full, full, Unavailable(""), KeyError()])
-    )
-    value = SavedValue("a", b"", "", 0, 0)
-    _, overlapping = await asyncio.gather(send(value, value), send(), return_exceptions=True)
-    assert overlapping.code == "overloaded"
-    assert "so 2 values were not restored" in caplog.text
-    for key in (REVOKED, "a", "a"):
+async def test_value_does_not_fit__the_import_fails_but_tries_the_other_values():
+    service = scripted_service(side_effect=[FULL, Mock(status=412), Unavailable(""), KeyError()])
+    send = await importer_for(service)
+    values = [SavedValue(key, b"", "", 0, 0) for key in ("celery/task/1", REVOKED)]
+    full, overlapping = await asyncio.gather(send(*values), send(), return_exceptions=True)
+    assert isinstance(full, DssError)
+    assert (full.code, overlapping.code) == (StoreFull.code, "overloaded")
+    assert service.write.call_count == 2
+    for value in values:
         with pytest.raises(DssError):
-            await send(SavedValue(key, b"", "", 0, 0))
+            await send(value)
 
 
 def peers(*names):
@@ -105,6 +105,7 @@ class LockNode:
     def __init__(self, **changes):
         vars(self).update(changes)
         self.sent = []
+        self.too_large = set()
         transport = SimpleNamespace(peer=lambda node: node in self.connected, call=self.send)
         self.restore = CacheRestore(self, self, transport, self)
 
@@ -130,6 +131,8 @@ class LockNode:
     async def send(self, node, method, body, timeout_ms):
         if node in self.failing:
             raise Unavailable("down")
+        if RESTORE.request.decode(body) in self.too_large:
+            raise FULL
         self.sent.append(RESTORE.request.decode(body))
         return RESTORE.response.encode(b"")
 
@@ -180,3 +183,17 @@ async def test_no_cache_node__the_restore_warns_at_once_and_then_rarely(no_threa
     for polls, warnings in ((0.5, 1), (WARN_AFTER_FAILURES - 1, 1), (1, 2)):
         await asyncio.sleep(polls * POLL_S)
         assert caplog.text.count("no cache node is connected") == warnings
+
+
+@instant
+async def test_store_is_full__the_later_files_are_sent_and_the_restore_waits(no_threads, caplog):
+    node = LockNode()
+    node.too_large.add(b"one")
+    await node.restore.start()
+    await asyncio.sleep(1)
+    assert (node.sent, node.restore.is_pending, node.has_files) == ([b"two"], True, True)
+    assert "the store is full" in caplog.text
+
+    node.too_large.clear()
+    await asyncio.sleep(1)
+    assert (node.sent, node.restore.is_pending, node.has_files) == ([b"two", b"one"], False, False)

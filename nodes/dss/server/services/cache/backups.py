@@ -1,15 +1,13 @@
 """Exports cache values for a backup, and stores the values of a backup that is being restored."""
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from itertools import batched
 from typing import Any, Final
 
 from dss.base.control_keys import is_control_key
-from dss.base.errors import DssError, Overloaded
+from dss.base.errors import Overloaded
 from dss.base.tasks import TaskSet
-from dss.server.backing_store.ports import StoreFull
 from dss.server.common import internal_limits
 from dss.server.core.mesi.messages import ANY_VERSION, PUT
 from dss.server.services.cache import operations, tags
@@ -18,8 +16,6 @@ from dss.server.services.cache.service import CacheService
 from dss.server.services.cache_restore import RESTORE
 from dss.server.storage.cache_files import SavedValue, decode_values
 from dss.server.transport.ports import Peer, Transport
-
-log = logging.getLogger("dss.cache")
 
 BACKUP_CACHE_READS_MAX: Final = 16
 """How many values a cache node reads at once for a backup. Each can have VALUE_BYTES_MAX."""
@@ -87,17 +83,11 @@ class Importer:
     async def _import(self, sender: str, values: list[SavedValue]) -> bytes:
         await self._confirm(sender)
         outcomes = await asyncio.gather(*map(self._add, values), return_exceptions=True)
-        skipped = 0
-        for saved, error in zip(values, outcomes, strict=True):
-            if isinstance(error, DssError):
-                # The queues wait for the restore, so only control state may hold it up for space.
-                if error.code != StoreFull.code or is_control_key(saved.key):
-                    raise error
-                skipped += 1
-            elif error is not None:
+        # A full store fails the file too, because a value may be the only copy of a task's result
+        # or body. The lock node sends the file again.
+        for error in outcomes:
+            if error is not None:
                 raise error
-        if skipped:
-            log.warning("the backing store is full, so %d values were not restored", skipped)
         return b""
 
     async def _add(self, saved: SavedValue) -> None:
