@@ -151,6 +151,9 @@ class ListSink:
     def respond(self, request_id: int, status: int, body: Any) -> None:
         self.pending.append((request_id, status, body))
 
+    def readable_prefixes(self) -> tuple[str, ...]:
+        return ("",)
+
     def track_wait(self, request_id: int, command: Any) -> None:
         self.tracked_waits[request_id] = command
 

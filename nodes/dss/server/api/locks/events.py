@@ -9,6 +9,7 @@ Source: WHATWG HTML § Server-sent events.
 """
 
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -87,7 +88,7 @@ def _since(request: web.Request) -> int | None:
 async def _stream(
     request: web.Request, events: LockEvents, prefix: str, since: int | None
 ) -> web.StreamResponse:
-    within = caller_of(request).prefixes(LOCK_READ)
+    within = partial(caller_of(request).prefixes, LOCK_READ)
     response = web.StreamResponse(headers=_HEADERS)
     await response.prepare(request)
     number = events.newest if since is None else since

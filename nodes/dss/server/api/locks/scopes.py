@@ -1,4 +1,4 @@
-"""Hides the locks outside a token's scope from listings, events, explanations and errors."""
+"""Hides the locks outside a token's scope from listings, explanations and errors."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from dss.server.api.common.callers import Caller
 from dss.server.config.scopes import LOCK_READ
-from dss.server.core.locks.commands import ExplainLock, FollowEvents, ListLocks, ListWaits
+from dss.server.core.locks.commands import ExplainLock, ListLocks, ListWaits
 from dss.server.core.locks.rejections import format_lock_names
 from dss.server.core.machine import Result
 from dss.server.services.locks.redaction import redact_result
@@ -16,7 +16,7 @@ def restrict(command: Any, caller: Caller) -> Any:
     """Return `command`, limited to the locks that the caller may read if it can reveal others."""
     if caller.scope is None:
         return command
-    if isinstance(command, ExplainLock | FollowEvents | ListLocks | ListWaits):
+    if isinstance(command, ExplainLock | ListLocks | ListWaits):
         return replace(command, within=caller.prefixes(LOCK_READ))
     return command
 

@@ -13,6 +13,7 @@ from dss.server.api.common.stream import StreamConnection, session_handler
 from dss.server.api.common.stream_admission import Request
 from dss.server.api.locks import events, operations
 from dss.server.api.locks import scopes as lock_scopes
+from dss.server.config.scopes import LOCK_READ
 from dss.server.core.locks.commands import CLIENT_CODEC
 from dss.server.services.locks.disconnects import Waiting
 from dss.server.services.locks.service import LockService
@@ -99,6 +100,10 @@ class LockStream:
     def unread_bytes(self) -> int:
         """The number of bytes buffered for the client that it has not read yet."""
         return self._connection.unread_bytes
+
+    def readable_prefixes(self) -> tuple[str, ...]:
+        """Return the prefixes of the lock names that the client's token may currently read."""
+        return self._connection.caller.prefixes(LOCK_READ)
 
     def push(self, body: Any) -> None:
         """Queue a push notification for the client."""

@@ -349,7 +349,6 @@ class FollowEvents(_Command, frozen=True):
     prefix: Prefix = ""
     since: Count | None = None
     """The number of the last event that the client has seen, or None for new events only."""
-    within: Within = EVERY_NAME
 
 
 class UnfollowEvents(_Command, frozen=True):

@@ -5,7 +5,7 @@ recent events, without contacting other nodes.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from typing import Any, Final, Protocol
 
 from dss.base.errors import NoQuorum, Overloaded
@@ -221,18 +221,21 @@ class LockEvents:
         return number + len(batch), found
 
     async def follow(
-        self, number: int, prefix: str, within: tuple[str, ...], quiet_s: float
+        self, number: int, prefix: str, within: Callable[[], tuple[str, ...]], quiet_s: float
     ) -> AsyncGenerator[tuple[int, list[dict[str, Any]]]]:
         """Yield batches of the lock events that follow event `number`, as they occur.
 
         Each batch has the format that `since` returns. After `quiet_s` seconds without an event
         that matches `prefix`, yield an empty batch as a heartbeat. If this node knows no leader at
         that time, end the iteration instead. It also ends when this node stops.
+
+        Args:
+            within: returns the prefixes that the client may read, which change with its token.
         """
         loop = asyncio.get_running_loop()
         quiet_until = loop.time() + quiet_s
         while not self.stopped:
-            number, found = self.since(number, prefix, within)
+            number, found = self.since(number, prefix, within())
             if found:
                 yield number, found
                 quiet_until = loop.time() + quiet_s

@@ -36,6 +36,10 @@ class Subscriber(Sink, Protocol):
         """The number of bytes buffered for the client that it has not read yet."""
         ...
 
+    def readable_prefixes(self) -> tuple[str, ...]:
+        """Return the prefixes of the lock names that the client's token may currently read."""
+        ...
+
     def push(self, body: dict[str, Any]) -> None: ...
 
 
@@ -102,7 +106,9 @@ class Subscriptions:
     async def _stream_events(
         self, sink: Subscriber, number: int, command: FollowEvents, index: int
     ) -> None:
-        events = self._events.follow(index, command.prefix, command.within, EVENTS_COMMENT_S)
+        events = self._events.follow(
+            index, command.prefix, sink.readable_prefixes, EVENTS_COMMENT_S
+        )
         try:
             async with aclosing(events) as batches:
                 async for index, found in batches:

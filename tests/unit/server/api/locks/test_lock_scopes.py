@@ -13,7 +13,7 @@ from dss.server.api.locks.stream import OPERATIONS
 from dss.server.core.locks.commands import SessionEnd
 from helpers.clients.raw_stream import RawStream
 from helpers.in_process.lock_machine import sid
-from helpers.in_process.lock_server import events_of, get, keyed, post, server, session_of
+from helpers.in_process.lock_server import events_of, get, keyed, post, server, session_of, unpack
 from helpers.inputs.token_specs import audit_lines, bearer_of, secret_of, token_spec
 from helpers.waiting import run, until
 
@@ -217,5 +217,27 @@ def test_gained_right__keeps_the_connections_and_applies_to_them(after):
         assert (await waiting)[0] == 200
         await events.content.readuntil(b"event: released")
         events.close()
+
+    run_with_server(scenario, TEAM)
+
+
+@pytest.mark.parametrize("after", [token_spec("team", "a-", "b-", "c-"), token_spec("team")])
+@pytest.mark.parametrize("transport", ["sse", "websocket"])
+def test_gained_prefix__an_open_subscription_gets_its_events(transport, after):
+    async def scenario(guard, machine, http):
+        session = await session_of(http)
+        http.headers.update(bearer_of("team"))
+        stream = await open_stream(http)
+        async with events_of(http, "") as events:
+            await stream.one("events")
+            guard.replace([OPS, after])
+            for name in ("b-1", "a-1"):
+                await post(http, f"/v1/locks/{name}/acquire", {"session": session})
+            if transport == "sse":
+                first = (await events.next())[2]
+            else:
+                [(_, _, pushed), *_] = unpack((await stream.ws.receive(timeout=5)).data)
+                first = pushed["events"][0]
+            assert first["name"] == "b-1"
 
     run_with_server(scenario, TEAM)
