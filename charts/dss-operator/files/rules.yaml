@@ -279,7 +279,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backing store is full and refuses writes'
-      description: Cache writes get 503 `memory_full`, so sessions and task results cannot be stored. Reads and deletes still work.
+      description: Cache writes get 503 `memory_full`, so sessions and the results of Celery and Dramatiq cannot be stored. Reads and deletes still work.
       runbook: docs/reference/runbook.md#dssstorewritesrefused
   - alert: DssStoreDataLost
     expr: sum by (namespace, cluster, job) (increase(dss_cache_memory_regressed_total[1h])) > 0
@@ -288,7 +288,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backing store has lost data'
-      description: Within the last hour, a cache node found that acknowledged writes are missing. Users may be logged out, task results and chords may be lost, and revoked tasks may run.
+      description: Within the last hour, a cache node found that acknowledged writes are missing. Users may be logged out, the results of Celery and Dramatiq may be lost, chords may not finish, and revoked tasks may run.
       runbook: docs/reference/runbook.md#dssstoredatalost
   - alert: DssDiskReplaced
     expr: sum by (namespace, cluster, job) (increase(dss_raft_replaced_disk_responses_total[5m])) > 0

@@ -502,8 +502,8 @@ ALERTS: Final = (
         pending_for="0s",
         severity="critical",
         summary="the backing store is full and refuses writes",
-        meaning="Cache writes get 503 `memory_full`, so sessions and task results cannot be "
-        "stored. Reads and deletes still work.",
+        meaning="Cache writes get 503 `memory_full`, so sessions and the results of Celery and "
+        "Dramatiq cannot be stored. Reads and deletes still work.",
         check="`dss store status` shows the usage and the limit. With SQLite, also check the free "
         "disk space.",
         action=_FREE_STORE,
@@ -515,7 +515,8 @@ ALERTS: Final = (
         severity="critical",
         summary="the backing store has lost data",
         meaning="Within the last hour, a cache node found that acknowledged writes are missing. "
-        "Users may be logged out, task results and chords may be lost, and revoked tasks may run.",
+        "Users may be logged out, the results of Celery and Dramatiq may be lost, chords may not "
+        "finish, and revoked tasks may run.",
         check="Look in the store's log for a restart without data or a failover, and in the audit "
         "log for a forced promotion. A flush or an `allkeys` eviction policy has the same effect.",
         action="Revoke tasks again, and resend the work whose results are missing. To prevent a "
