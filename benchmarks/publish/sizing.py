@@ -6,8 +6,8 @@ from typing import NamedTuple
 from benchmarks.publish.results import Results
 from benchmarks.publish.tables import Table
 
-SHARE = 0.1
-"""The part of a measured throughput to plan for: half, on cores that are five times slower."""
+SHARE = 0.2
+"""The part of a measured throughput to plan for: half, on cores that are 2.5 times slower."""
 EXAMPLE_LOCK_CYCLES = 300
 EXAMPLE_MESSAGES = 2_000
 EXAMPLE_READS = 5_000
