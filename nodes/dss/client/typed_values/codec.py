@@ -34,7 +34,13 @@ from dss.client.typed_values.reflection import (
     nested_declarations,
     parts_of,
 )
-from dss.client.typed_values.unset_fields import Unset, drop_unset, find_unset, mark_unset
+from dss.client.typed_values.unset_fields import (
+    Unset,
+    drop_unset,
+    find_unset,
+    mark_renamed_unset,
+    mark_unset,
+)
 
 _QUICK_PARTS_MAX: Final = 1_000
 """Verifying this many models, lists and dates takes tens of milliseconds."""
@@ -105,6 +111,8 @@ def _decode(data: Any, hints: Hints, kind: Any) -> Any:
             )
         if again := changed_class(value, kind):
             raise msgspec.ValidationError(problem or again)
+    if hints.unset is not None:
+        mark_renamed_unset(value, data, hints.unset)
     if has_named_fields(kind) and value != data:  # Validation ignores unknown fields.
         drop_unset(data, hints.unset or Unset())
         Comparison(data, value, kind, is_json=True)

@@ -37,6 +37,7 @@ from dss.client.typed_values.reflection import (
     is_root_model,
     is_validated,
     name_of,
+    renamed_fields,
 )
 from dss.client.typed_values.table_rows import with_typed_rows
 from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
@@ -195,12 +196,12 @@ class _Scope:
             return data
         parts = {"root": data} if is_root_model(kind) else data if isinstance(data, dict) else {}
         types = field_types(kind)
-        values = {
-            name: _Scope(types.get(name, Any), self._found, in_model=is_validated(kind)).build(
-                parts.get(name), field
-            )
-            for name, field in fields.items()
-        }
+        renamed = renamed_fields(kind, parts)
+        values = {}
+        for key, field in fields.items():
+            name = renamed.get(key, key)  # `validate_objects` would ignore an alias.
+            scope = _Scope(types.get(name, Any), self._found, in_model=is_validated(kind))
+            values[name] = scope.build(parts.get(key), field)
         if is_root_model(kind):
             return pydantic_models.validate_objects(values["root"], kind) if values else kind()
         return pydantic_models.validate_objects(values, kind)

@@ -168,6 +168,19 @@ def keys_by_field(kind: Any) -> Mapping[str, tuple[str, ...]]:
     return {field.name: (field.name,) for field in fields}
 
 
+def renamed_fields(kind: Any, data: Any) -> dict[str, str]:
+    """Map each key of a record's JSON that is an alias, as after a renaming, to its field."""
+    if not (is_validated(kind) and isinstance(data, dict)):
+        return {}
+    fields = keys_by_field(kind)
+    renamed = {}
+    for name, keys in fields.items():
+        key = next((key for key in keys if key in data), name)
+        if key not in fields:
+            renamed[key] = name
+    return renamed
+
+
 def fields_of(record: Any) -> dict[str, Any]:
     """Return the values of a record's fields, including a model's extra fields."""
     names = keys_by_field(type(record))

@@ -10,7 +10,14 @@ from typing import Any
 import msgspec
 
 from dss.client.pydantic_models import is_model
-from dss.client.typed_values.reflection import SEQUENCES, field_infos, is_record, parts_of
+from dss.client.typed_values.reflection import (
+    SEQUENCES,
+    field_infos,
+    is_record,
+    is_root_model,
+    parts_of,
+    renamed_fields,
+)
 from dss.client.typed_values.table_rows import detach, has_unloaded_relationships, is_table
 
 
@@ -71,6 +78,20 @@ def mark_unset(value: Any, unset: Unset) -> None:
         detach(value)
     for part, run in _with_runs(parts_of(value) if unset.parts else (), unset):
         mark_unset(part, run)
+
+
+def mark_renamed_unset(value: Any, data: Any, unset: Unset) -> None:
+    """Mark the fields as unset that the sender knows under another name, and their parts."""
+    kind = type(value)
+    if is_root_model(kind):
+        data = {"root": data}
+    renamed = renamed_fields(kind, data)
+    if is_model(kind):
+        value.model_fields_set.difference_update(renamed.get(key, key) for key in unset.fields)
+    parts = dict(parts_of(value))
+    pairs = ((key, (parts.get(renamed.get(key, key)), part)) for key, part in parts_of(data))
+    for (part, part_data), run in _with_runs(pairs, unset):
+        mark_renamed_unset(part, part_data, run)
 
 
 def drop_unset(data: Any, unset: Unset) -> None:

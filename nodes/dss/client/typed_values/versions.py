@@ -5,7 +5,8 @@ Validation chooses any member of a union whose fields fit. So the hints count th
 """
 
 import re
-from collections.abc import Mapping
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from hashlib import blake2b
 from typing import Any, Final
@@ -62,7 +63,8 @@ def classes_in(value: Any, kind: Any) -> tuple[Classes, Unions]:
     return classes, {path: unions[path] for path in classes if unions[path]}
 
 
-def _count(value: Any, kind: Any, *, counts_all: bool = False) -> tuple[Classes, Unions]:
+def _count(value: Any, kind: Any, sent: Sequence[str] = ()) -> tuple[Classes, Unions]:
+    """Count a value's classes. A receiver passes the sender's paths, in sorted order."""
     classes: Classes = {}
     unions: Unions = {}
     pending = [("$", value, declared_by(kind))]
@@ -72,13 +74,17 @@ def _count(value: Any, kind: Any, *, counts_all: bool = False) -> tuple[Classes,
             classes[path] = {}
             unions[path] = _members(declared.classes) if declared.has_union else []
         # JSON does not show that a key is a number, or that text is no other member of a union.
-        is_ambiguous = cls is int if path.endswith(_KEYS) else declared.has_union or counts_all
+        is_ambiguous = cls is int if path.endswith(_KEYS) else declared.has_union or bool(sent)
         name = name_of(cls) if is_ambiguous and cls in (int, str) else _name(cls)
         classes[path][name] = classes[path].get(name, 0) + 1
         if is_record(cls):
             types = field_types(cls)
             pending += (
-                (f"{path}.{field}", inner, declared_by(types.get(field, Any)))
+                (
+                    _sent_path(path, cls, field, sent) if sent else f"{path}.{field}",
+                    inner,
+                    declared_by(types.get(field, Any)),
+                )
                 for field, inner in fields_of(part).items()
                 if not is_excluded(cls, field)
             )
@@ -91,6 +97,20 @@ def _count(value: Any, kind: Any, *, counts_all: bool = False) -> tuple[Classes,
         elif isinstance(part, SEQUENCES + SETS):
             pending += ((f"{path}[]", item, declared) for item in part)
     return classes, unions
+
+
+def _sent_path(parent: str, cls: type, field: str, sent: Sequence[str]) -> str:
+    """Return a field's path among the sender's, where one of its aliases may be its name."""
+    fields = keys_by_field(cls)
+    aliases = [key for key in fields.get(field, ()) if key not in fields]
+    for key in (field, *aliases) if aliases else ():
+        path = f"{parent}.{key}"
+        for start in (path, f"{path}.", f"{path}["):
+            index = bisect_left(sent, start)
+            following = sent[index] if index < len(sent) else ""
+            if following == path or following.startswith((f"{path}.", f"{path}[")):
+                return path
+    return f"{parent}.{field}"
 
 
 @cached_by_type
@@ -119,7 +139,7 @@ def changed_class(
     Args:
         is_typed: False after `cache.set`. The reader's type then applies, except among unions.
     """
-    found, unions = _count(value, kind, counts_all=True) if sent else ({}, {})
+    found, unions = _count(value, kind, sorted(sent)) if sent else ({}, {})
     for path in sent.keys() & found.keys():  # `Comparison` decides about the other paths.
         counts = found[path]
         for name, count in sent[path].items():

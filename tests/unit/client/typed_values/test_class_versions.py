@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, create_model
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field, create_model, model_validator
 from typed_round_trips import delivered, result_of, sent, stored_result
 
 from dss.client import Invalid
@@ -259,6 +259,69 @@ def test_nested_default_that_was_changed__is_not_dropped():
     value.options.is_dry_run = True
     with pytest.raises(Invalid, match="has no field 'options'"):
         delivered(Charge, sent(new, value))
+
+
+def renamed(kind: Any) -> Any:
+    """Return an `Order` whose field `old` has become `new`."""
+    return model("Order", new=(kind, Field(None, validation_alias=AliasChoices("new", "old"))))
+
+
+@pytest.mark.parametrize(
+    ("sender", "receiver", "part"),
+    [
+        (str, str, "de"),
+        (str | date, str | date, date.min),
+        (Charge | Refund, Charge | Refund, Refund(cents=1)),
+        (Charge | Refund, Refund | Charge, Charge(cents=1)),
+        (list[Charge | Refund], list[Refund | Charge], [Charge(cents=1)]),
+    ],
+)
+def test_field_renamed_with_an_alias__keeps_its_value_and_class(sender, receiver, part):
+    old = model("Order", old=(sender, None))
+    assert repr(delivered(renamed(receiver), sent(old, old(cents=1, old=part))).new) == repr(part)
+
+
+def test_field_renamed_with_an_alias_lacks_the_class__the_arguments_are_wrong():
+    old = model("Order", old=Charge | Refund)
+    with pytest.raises(Invalid, match="which the annotation lacks"):
+        delivered(renamed(Payout | Refund), sent(old, old(cents=1, old=Charge(cents=1))))
+
+
+def test_field_renamed_with_an_alias__stays_unset():
+    address = create_model("Address", city=(str | None, None), zip=(str | None, None))
+    old = model("Order", old=(address | None, None))
+    orders = [old(cents=1), old(cents=2), old(cents=3, old=address(city="Bonn"))]
+    arrived = delivered(list[renamed(address | None)], sent(list[old], orders))
+    assert [order.model_dump(exclude_unset=True) for order in arrived] == [
+        {"cents": 1},
+        {"cents": 2},
+        {"cents": 3, "new": {"city": "Bonn"}},
+    ]
+
+
+def test_sender_has_both_names_of_a_renamed_field__the_new_one_stays_set():
+    both = model("Order", old=(str, ""), new=(str, ""))
+    order = delivered(renamed(str), sent(both, both(cents=1, new="de")))
+    assert order.model_dump(exclude_unset=True) == {"cents": 1, "new": "de"}
+
+
+def test_restructured_model_that_ignores_extra_keys__converts_old_messages():
+    class Strict(BaseModel):
+        languages: list[str]
+
+        @model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            return {"languages": [data["lang"]]} if "lang" in data else data
+
+    class Page(Strict):
+        model_config = ConfigDict(extra="ignore")
+
+    old = create_model("Page", lang=str)
+    message = sent(old, old(lang="de"))
+    assert delivered(Page, message).languages == ["de"]
+    with pytest.raises(Invalid, match='extra="ignore"'):
+        delivered(Strict, message)
 
 
 def test_cached_function_without_an_annotation__misses_a_newer_versions_decimal(tmp_path):
