@@ -2,7 +2,7 @@
 
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, tzinfo
 from typing import Any, Protocol
@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import msgspec
 
 from dss.base.cron import zone_name
-from dss.base.errors import Invalid, NotFound
+from dss.base.errors import Forbidden, Invalid, NotFound
 from dss.base.task_ids import ID_HEADER
 from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
@@ -87,6 +87,7 @@ class ScheduleRequests:
         args |= {"cron": cron, "timezone": zone_name(timezone), "paused": paused}
         if catch_up is not None:
             args["catch_up_ms"] = check_seconds("catch_up", catch_up)
+        await self._check_other_queues(name, call)
         queue, owner = self._client.queue(call.task.queue), call.task._default
         try:
             return _parsed(await requests_of(queue).call("schedule.set", args))
@@ -114,6 +115,19 @@ class ScheduleRequests:
         # The nodes give each run its own id.
         del args["body_json"], args["dedup_id"], args["headers"][ID_HEADER]
         return args | {"name": name, "body_text": call.body.decode()}
+
+    async def _check_other_queues(self, name: str, call: PreparedCall) -> None:
+        """Raise Invalid if the task has moved, and its former queue still has the schedule."""
+        for queue in sorted(self._worker._declared_queues() - {call.task.queue}):
+            found = None
+            with suppress(Forbidden):  # A sender's token need not allow all of the worker's queues.
+                found = await self.get(name, queue)
+            # Without `queue.peek`, the task's name is hidden.
+            if found is not None and found.task in (None, call.task.name):
+                raise Invalid(
+                    f"queue {queue!r} already has the schedule {name!r}, so both would run: "
+                    f"delete that one with queue={queue!r}, or choose another name"
+                )
 
     async def get(self, name: str, queue: str | None) -> StoredSchedule | None:
         found = []
@@ -228,7 +242,8 @@ class Schedules:
             paused: by default, a new schedule runs, and a paused one stays paused.
 
         Raises:
-            Invalid: the expression, the time zone or an option of the call is not valid.
+            Invalid: the expression, the time zone or an option of the call is not valid, or the
+                task has a schedule with this name in another of the worker's queues.
             TooLarge: the call's message has more than 16 KiB.
         """
         return await self._requests().set(name, call, cron, timezone, catch_up, paused)

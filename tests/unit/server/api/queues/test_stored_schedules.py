@@ -178,6 +178,22 @@ def test_bad_definitions__are_refused_with_their_cause(with_lab):
     with_lab(scenario)
 
 
+def test_task_moves_to_another_queue__set_adds_no_second_schedule(with_lab):
+    async def scenario(lab):
+        await lab.set("a")
+        moved = lab.report.with_options(queue="urgent")
+        with pytest.raises(Invalid, match=r"both would run.*queue='jobs'"):
+            await lab.set("a", task=moved)
+        assert await lab.schedules.get("a", queue="urgent") is None
+
+        other = lab.worker.task("other", queue="mail")(lambda tenant: None)
+        assert (await lab.set("a", task=other)).queue == "mail"
+        await lab.schedules.delete("a", queue="jobs")
+        assert (await lab.set("a", task=moved)).queue == "urgent"
+
+    with_lab(scenario)
+
+
 def test_many_schedules_in_several_partitions__are_listed_in_pages_and_each_runs_once(with_lab):
     async def scenario(lab):
         await lab.queue.create(partitions=3)
