@@ -10,13 +10,24 @@ import pytest
 from sqlalchemy import MetaData, create_engine
 
 from dss.base.task_ids import ID_HEADER
-from dss.client import Invalid, TaskFailed, TaskGone, TaskState, Worker, connect, sync
+from dss.client import (
+    Conflict,
+    Invalid,
+    NotFound,
+    TaskFailed,
+    TaskGone,
+    TaskState,
+    Worker,
+    connect,
+    sync,
+)
 from dss.client.queues import task_waiting
+from dss.client.queues.queue import requests_of
 from dss.client.transport.channel import Channel
 from dss.sqlalchemy import Outbox, outbox_table
 from dss.testing import run_until_empty
 from helpers.in_process.worker_scenarios import running
-from helpers.waiting import run
+from helpers.waiting import run, until
 
 HOUR = 3_600
 
@@ -187,6 +198,38 @@ def test_cancel_many__cancels_only_the_matching_tasks(shop):
     assert shop.queue.cancel_many(name="secret").cancelled == 3
     assert [message.key for message in shop.queue.peek()] == ["bob"]
     assert shop.queue.cancel_many(all=True).cancelled == 1
+
+
+def test_cancel_many_misses_a_retry_in_another_queue__raises_with_the_counts(shop):
+    async def scenario(client):
+        queue = client.queue(shop.queue.name)
+        [leased] = await queue.receive(wait=None)
+
+        async def is_marked():
+            return (await queue.status(leased.id)).cancelling
+
+        cancelling = asyncio.create_task(queue.cancel_many(all=True, wait=30))
+        await until(is_marked)
+        await requests_of(queue).call("ack", {"receipt": leased.receipt, "outcome": "retried"})
+        return await cancelling
+
+    shop.thumbnail.send("retries elsewhere")
+    shop.thumbnail.send("waits")
+    with pytest.raises(Conflict) as raised:
+        shop.worker.connected().run(scenario)
+    assert raised.value.code == "retry_escaped"
+    assert raised.value.extra == {"cancelled": 1, "cancelling": 0, "finished": 0, "escaped": 1}
+
+
+def test_run_now__ends_only_the_delay_of_that_task(shop):
+    woken, later = (shop.thumbnail.with_options(delay=HOUR).send(name) for name in "ab")
+    assert shop.queue.run_now(woken)
+    assert not shop.queue.run_now(woken)
+    run_until_empty(shop.worker, delayed=False)
+    assert (shop.ran, shop.thumbnail.status(later).reason) == ([woken], "delay")
+    assert not shop.queue.run_now(woken)
+    with pytest.raises(NotFound):
+        shop.queue.run_now(uuid4().hex)
 
 
 @pytest.mark.parametrize("long_polls_max", [task_waiting.LONG_POLLS_MAX, 2])

@@ -440,6 +440,10 @@ class Queue:
             name: the task's exact name.
             all: pass True to cancel every task. Otherwise a condition is required.
             wait: seconds to wait for the workers to give up their tasks, up to 30.
+
+        Raises:
+            Conflict: some tasks have sent a retry to another queue (`retry_escaped`). The others
+                were cancelled, and `extra` has the counts.
         """
         if name is None and not all and not match.keys() - {"substring"}:
             raise Invalid("cancel_many needs a condition, such as name=…, or else all=True")
@@ -462,6 +466,14 @@ class Queue:
         async for page in task_lookups.history(self._requests, match):
             for status in page:
                 yield status
+
+    async def run_now(self, id: str) -> bool:
+        """End the delay, backoff or snooze of a task or message. Return False if it has none.
+
+        Raises:
+            NotFound: the queue does not know the id.
+        """
+        return await task_lookups.run_now(self._requests, id)
 
     async def rerun(self, id: str) -> str:
         """Send an entry of the history again, or redrive a dead letter. Return the task's id.

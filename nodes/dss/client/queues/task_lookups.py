@@ -10,10 +10,10 @@ from datetime import datetime
 from typing import Any, Final, Literal
 
 from dss.base.backoff import Backoff
-from dss.base.errors import Invalid
+from dss.base.errors import Conflict, Invalid, NotFound
 from dss.base.limits import WAIT_MS_MAX
 from dss.base.task_ids import is_own_id
-from dss.base.task_states import UNFINISHED
+from dss.base.task_states import UNFINISHED, TaskState
 from dss.client.checks import Duration, check_seconds, check_wait, seconds_of
 from dss.client.clock import clock_s
 from dss.client.keywords import CancelKeywords, HistoryKeywords
@@ -144,19 +144,31 @@ async def cancel_many(
             "queue %r: %d tasks were cancelled, but their results were not stored: %s",
             queue.name, count, response.get("not_notified_reason"),
         )  # fmt: skip
+    counts = {field: response.get(field, 0) for field in ("cancelled", "cancelling", "finished")}
     if escaped := response.get("escaped", 0):
-        text = "queue %r: %d tasks were not cancelled, because their retries are in another queue"
-        _log.warning(text, queue.name, escaped)
-    return Cancellations(
-        cancelled=response.get("cancelled", 0),
-        cancelling=response.get("cancelling", 0),
-        finished=response.get("finished", 0) + escaped,
-    )
+        raise Conflict(
+            "retry_escaped",
+            f"{escaped} of the tasks in queue {queue.name!r} were not cancelled, because their "
+            "retries are in another queue: repeat the cancellation there",
+            **counts,
+            escaped=escaped,
+        )
+    return Cancellations(**counts)
 
 
 async def check_may_cancel(queue: QueueRequests, absent_id: str) -> None:
     """Raise as `cancel` would if the token or the nodes do not allow it. No message has the id."""
     await _call(queue, "task.cancel", {"id": absent_id, "by": "message", "name": "-", "wait_ms": 0})
+
+
+async def run_now(queue: QueueRequests, task_id: str) -> bool:
+    """End a task's delay. Return False if it has none."""
+    found = await stored_status(queue, checked_id(task_id))
+    if found.state == TaskState.UNKNOWN:
+        raise NotFound(f"queue {queue.name!r} has no task or message {task_id!r:.60}")
+    if found.state != TaskState.WAITING:
+        return False
+    return bool((await queue.call("promote", {"ids": [found.id]}))["count"])
 
 
 async def rerun(queue: QueueRequests, task_id: str) -> str:

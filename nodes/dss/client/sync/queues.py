@@ -244,6 +244,10 @@ class Queue(Wrapper[queues.Queue]):
         """Yield the ended tasks that meet all conditions in `match`, most recently sent first."""
         yield from self._loop.iterate_pages(task_lookups.history(self._inner._requests, match))
 
+    def run_now(self, id: str) -> bool:
+        """End the delay, backoff or snooze of a task or message. Return False if it has none."""
+        return self._loop.run(self._inner.run_now(id))
+
     def rerun(self, id: str) -> str:
         """Send an entry of the history again, or redrive a dead letter. Return the task's id."""
         return self._loop.run(self._inner.rerun(id))
