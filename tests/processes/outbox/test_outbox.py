@@ -582,6 +582,60 @@ def test_cancelled_row_is_rerun__a_second_cancellation_stops_the_copy(play):
     play(scenario)
 
 
+@each_database
+def test_cancel_all__also_cancels_the_matching_pending_rows(play, monkeypatch):
+    monkeypatch.setattr(table, "BATCH_ROWS", 2)
+
+    async def scenario(site):
+        other = site.worker.task("other")(site.echo.function)
+        acme = site.echo.with_options(key="acme")
+        await acme.send("queued")
+        for value in ("a", "b" * 20_000, "c"):
+            await site.commit(acme, value)
+            await site.commit(site.echo, "another key")
+        await site.commit(other.with_options(key="acme"), "another task")
+        assert (await site.echo.cancel_all(state="running")).cancelled == 0
+        assert (await site.echo.cancel_all(key="acme")).cancelled == 4
+        await run_until_empty(site.worker)
+        assert sorted(site.ran) == [*["another key"] * 3, "another task"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+def test_cancel_all_of_a_full_queue__cancels_the_rows_that_wait_for_it(play):
+    async def scenario(site):
+        queue, task = await site.other_queue(max_length=3)
+        async with site.sender.transaction() as session:
+            ids = await site.sender.send_many(session, map(task.prepare, range(40)))
+        async with running(site.worker):
+            await until(lambda: site.states().count("sent") == 3)
+        assert (await task.cancel_all()).cancelled == 40
+        assert {(await task.status(task_id)).state for task_id in ids} == {"cancelled"}
+        assert "pending" not in site.states()
+        assert await queue.receive() == []
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["sqlite+pysqlite"])
+def test_cancel_all_with_a_search__waits_for_the_relay_or_cancels_nothing(play, monkeypatch):
+    async def scenario(site):
+        later = site.echo.with_options(delay=3_600)
+        await later.send("order 42")
+        await site.commit(later, "order 42")
+        await site.commit(later, "order 43")
+        with monkeypatch.context() as patch:
+            patch.setattr(lookups, "WATCH_COMMIT_S", 0.05)
+            with pytest.raises(Unavailable, match="2 calls"):
+                await site.echo.cancel_all(search="42")
+        cancelling = asyncio.create_task(site.echo.cancel_all(search="42"))
+        async with running(site.worker):
+            assert (await cancelling).cancelled == 2
+
+    play(scenario)
+
+
 @pytest.mark.parametrize("driver", ["postgresql+psycopg"])
 def test_burst_of_cancellations__takes_longer_than_a_lookup_may_and_cancels_all(play, monkeypatch):
     execute = EngineLink.execute

@@ -21,6 +21,7 @@ Sending tasks:
 * `task_owner.py`: what these modules need from a worker and its tasks.
 * `prepared_calls.py`: encodes a call for a later send, and sends many calls in batches.
 * `lookups.py`: follows, cancels and awaits a call by its id.
+* `bulk_cancellations.py`: cancels all calls of a task, in its queue and in the outboxes.
 * `cached_results.py`: reads the outcomes that workers of 0.4.0 store in the cache.
 * `thread_sends.py`: lets `def` tasks use the asyncio `Task.send` and `Task.result`.
 * `outbox/`: sends calls in database transactions, and relays them after the commit.

@@ -19,12 +19,12 @@ from dss.client.checks import Duration, check_wait
 from dss.client.client import Client
 from dss.client.json_text import json_text
 from dss.client.keywords import CancelKeywords
-from dss.client.queues import task_lookups
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import create_queue
 from dss.client.queues.task_options import scoped_dedup_id
 from dss.client.queues.task_status import Cancellations
 from dss.client.user_code import run_user_code
+from dss.client.worker.bulk_cancellations import cancel_all
 from dss.client.worker.django_connections import django_has_databases
 from dss.client.worker.lookups import Lookup
 from dss.client.worker.prepared_calls import (
@@ -145,8 +145,7 @@ class SendableTask[**P, R](TaskBase[P, R]):
     async def _cancel_all(
         self, match: CancelKeywords, wait: Duration, client: Client
     ) -> Cancellations:
-        queue = requests_of(client.queue(self.queue))
-        return await task_lookups.cancel_many(queue, match, wait, name=self.name)
+        return await cancel_all(self, match, wait, client)
 
     async def _result(self, task_id: str, wait: Duration | None, client: Client) -> Any:
         if not self.result_ttl_ms:

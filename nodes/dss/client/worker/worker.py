@@ -52,6 +52,9 @@ from dss.client.worker.workflows.workflow import WorkflowBase
 class Task[**P, R](SendableTask[P, R]):
     """A function registered with a worker. Call it to run it locally, or use `send` to enqueue it.
 
+    Attributes:
+        name: the name that identifies the task in messages and listings.
+
     Example:
         worker = Worker(client)
 
@@ -166,7 +169,7 @@ class Task[**P, R](SendableTask[P, R]):
     ) -> Cancellations:
         """Cancel the task's calls in its queue, or those that match. See `Queue.cancel_many`.
 
-        Calls that are still in an outbox are not cancelled.
+        This includes the committed calls that are still in an outbox.
         """
         return await self._cancel_all(match, wait, self._worker.connected())
 

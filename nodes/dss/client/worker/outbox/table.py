@@ -10,7 +10,7 @@ One index, on (state, due_ms, seq), serves the relay. Another one finds an `id`.
 """
 
 import hashlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -42,6 +42,10 @@ DEFER_MS: Final = 1_000
 """The backoff of a deferred signal (`signal_forwarding.py`)."""
 
 _COLUMNS: Final = "seq, id, queue, state, created_ms, message_id, error"
+_CANDIDATE_COLUMNS: Final = (
+    f"{_COLUMNS}, CASE WHEN LENGTH(message) <= {_SMALL_BYTES} THEN message END, "
+    "LENGTH(message), due_ms"
+)
 _IS_PENDING: Final = f"state = '{PENDING}'"
 _IN_RANGE: Final = (
     f"FROM {TABLE} WHERE {_IS_PENDING} AND due_ms BETWEEN ? AND ? ORDER BY due_ms, seq"
@@ -105,6 +109,10 @@ def _parked_range(queue: str) -> tuple[int, int]:
     digest = hashlib.blake2b(queue.encode(), digest_size=8).digest()
     due_ms = _DUE_MS_MIN + 2 * (int.from_bytes(digest) >> 4)
     return due_ms, due_ms + 1
+
+
+def _candidates(found: Rows) -> list[Candidate]:
+    return [Candidate(Row.of(values), size or 0, due_ms < 0) for *values, size, due_ms in found]
 
 
 def _marks(count: int) -> str:
@@ -187,11 +195,25 @@ class Table:
                 "ORDER", f"AND {_unindexed(f'seq > {after_seq:d}')} ORDER"
             )
         found = await self._select(
-            f"SELECT {_COLUMNS}, CASE WHEN LENGTH(message) <= {_SMALL_BYTES} THEN message END, "
-            f"LENGTH(message), due_ms {selection} LIMIT {BATCH_ROWS}",
-            low_ms, high_ms,
-        )  # fmt: skip
-        return [Candidate(Row.of(values), size or 0, due_ms < 0) for *values, size, due_ms in found]
+            f"SELECT {_CANDIDATE_COLUMNS} {selection} LIMIT {BATCH_ROWS}", low_ms, high_ms
+        )
+        return _candidates(found)
+
+    async def pending_rows(self, queue: str) -> AsyncIterator[Row]:
+        """Yield a queue's pending rows in their order, whether they are due, parked or refused."""
+        after_seq = 0
+        while True:
+            found = await self._select(
+                f"SELECT {_CANDIDATE_COLUMNS} FROM {TABLE} WHERE {_IS_PENDING} AND queue = ? "
+                f"AND {_unindexed(f'seq > {after_seq:d}')} ORDER BY seq LIMIT {BATCH_ROWS}",
+                queue,
+            )
+            rows = await self.load(_candidates(found))
+            for row in rows:
+                yield row
+                after_seq = row.seq
+            if len(rows) == len(found) < BATCH_ROWS:
+                return
 
     async def park(self, queues: Collection[str]) -> list[str]:
         """Park the first due rows, if they belong to one of the queues. Return their queues."""
