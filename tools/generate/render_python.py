@@ -21,7 +21,18 @@ INTERNAL: Final = {
     "MirroredSessions": {"delete", "get", "set"},
     "Session": {"do", "end", "follow", "hurry", "lose", "skip", "slots"},
     "StaleToken": {"body"},
-    "Task": {"arguments", "body", "check", "finish", "is_workflow"},
+    "Task": {
+        "advice_for",
+        "arguments",
+        "arguments_run_user_code",
+        "body",
+        "check",
+        "decode_result",
+        "encode_result",
+        "finish",
+        "is_workflow",
+        "result_runs_user_code",
+    },
     "Worker": {"add"},
 }
 """The members, by class, that the reference omits: they have no leading underscore, but are only
@@ -84,6 +95,11 @@ _SUBCLASSED: Final = (
     "Transport",
 )
 """The classes whose methods implement a framework's interface, which the framework documents."""
+_SESSIONS: Final = {
+    "session: Blocking": "session: Session | Connection",
+    "session: Asynchronous": "session: AsyncSession | AsyncConnection",
+}
+"""The parameters whose type aliases `dss.sqlalchemy` does not export."""
 _WIDTH: Final = 88
 
 _HEAD: Final = """\
@@ -182,7 +198,10 @@ def _field(attribute: Any) -> str:
 
 def _method(owner: str, method: Any) -> str:
     heading = f"\n#### {owner}.{method.name}\n"
-    return heading + _signature(method, method.name) + _docstring(method)
+    # The types of an outbox's methods depend on the session, so only the overloads state them.
+    variants = (owner == "Outbox" and method.overloads) or [method]
+    signatures = "".join(_signature(variant, method.name) for variant in variants)
+    return heading + signatures.replace("```\n\n```python\n", "\n") + _docstring(method)
 
 
 def _signature(function: Any, name: str) -> str:
@@ -190,7 +209,7 @@ def _signature(function: Any, name: str) -> str:
     is_init = function.name == "__init__"
     keyword = "class" if is_init else "async def" if "async" in function.labels else "def"
     end = ")" if is_init else f") -> {function.returns}"
-    parameters = list(_parameters(function))
+    parameters = [_SESSIONS.get(each, each) for each in _parameters(function)]
     text = f"{keyword} {name}({', '.join(parameters)}{end}"
     if len(text) > _WIDTH:
         text = f"{keyword} {name}(\n" + "".join(f"    {each},\n" for each in parameters) + end

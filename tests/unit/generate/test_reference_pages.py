@@ -35,6 +35,15 @@ def test_python_page__has_public_methods_and_omits_internal_ones() -> None:
             assert f"{owner}.{name}\n" not in page
 
 
+@pytest.mark.xdist_group("generated")
+def test_python_page__has_a_tasks_name_and_the_outboxs_typed_overloads() -> None:
+    page = render_python_page()
+    assert "- `name`" in page.partition("\n### Task\n")[2].partition("\n#### ")[0]
+    outbox = page.partition("\n## dss.sqlalchemy\n")[2].partition("\n## ")[0]
+    assert "session: AsyncSession | AsyncConnection," in outbox
+    assert "session: Any" not in outbox
+
+
 def test_cli_page__has_commands_without_aliases_and_shared_options_once() -> None:
     page = render_cli_page()
     headings = re.findall(r"^### (.*)$", page, re.MULTILINE)
