@@ -18,7 +18,6 @@ from dss.base.slots import SLOTS, slot_of
 from dss.server.backing_store import StoreChanged, listing, open_store, update_credentials
 from dss.server.backing_store.ports import BackingStore, OwnershipLost, Stored, StoreUnavailable
 from dss.server.backing_store.redis.store import RedisStore
-from dss.server.backing_store.sqlite import library as sqlite_library
 from dss.server.backing_store.sqlite.store import SqliteStore
 from dss.server.config.memory_url import RedisLocation, parse_memory_url
 from helpers.processes.backing_stores import VALKEY, redis_server, run_with_memory, tampered
@@ -56,7 +55,7 @@ def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
         assert (await memory.acquire_slots("two", 1, [3]))[3] > written[0] + 5
         assert await memory.read(3, "k") == stored(written[0] + 2, b"")
         assert await memory.read(3, "/ü") is None
-        assert memory.warnings() == (sqlite_library.warnings() if memory.kind == "sqlite" else [])
+        assert memory.warnings() == []
         assert memory.losses_detected == 0
 
     written: list[int] = []

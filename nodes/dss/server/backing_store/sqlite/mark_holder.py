@@ -8,6 +8,7 @@ from pathlib import Path
 
 from dss.server.backing_store.ports import StoreUnavailable
 from dss.server.backing_store.sqlite import tables
+from dss.server.backing_store.sqlite.write_lock import write_lock
 from dss.server.backing_store.tenancy import Marking
 
 
@@ -22,9 +23,11 @@ class SqliteMarkHolder:
         return await asyncio.to_thread(self._execute, tables.read_marking)
 
     async def swap(self, old: Marking, new: Marking) -> bool:
-        return await asyncio.to_thread(
-            self._execute, lambda database: tables.swap_marking(database, old, new)
-        )
+        def swap_marking(database: sqlite3.Connection) -> bool:
+            with write_lock(self._path, self._timeout_s):
+                return tables.swap_marking(database, old, new)
+
+        return await asyncio.to_thread(self._execute, swap_marking)
 
     def _execute[Result](self, action: Callable[[sqlite3.Connection], Result]) -> Result:
         uri = f"{self._path.absolute().as_uri()}?mode=rw"
@@ -32,5 +35,5 @@ class SqliteMarkHolder:
             database = sqlite3.connect(uri, timeout=self._timeout_s, isolation_level=None, uri=True)
             with closing(database):
                 return action(database)
-        except sqlite3.Error as error:
+        except (sqlite3.Error, OSError) as error:
             raise StoreUnavailable(f"backing store (sqlite, {self._path}): {error}") from error

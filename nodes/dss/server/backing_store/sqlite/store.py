@@ -15,7 +15,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,6 +29,7 @@ from dss.server.backing_store.ports import MarkHolder, StoreFull, Usage
 from dss.server.backing_store.sqlite import last_write, tables, wal_file
 from dss.server.backing_store.sqlite import library as sqlite_library
 from dss.server.backing_store.sqlite.mark_holder import SqliteMarkHolder
+from dss.server.backing_store.sqlite.write_lock import write_lock
 from dss.server.common import internal_limits
 
 SQLITE_RESERVE_FACTOR: Final = 2
@@ -79,6 +80,7 @@ class SqliteStore(OperationQueue):
         self.path = path
         self._cluster_id = cluster_id
         self._timeout_ms = timeout_ms
+        self._busy_timeout_s = timeout_ms / 2000
         self._bytes_max = max_mib * limits.MIB
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -115,11 +117,9 @@ class SqliteStore(OperationQueue):
         return [SqliteMarkHolder(Path(self.path), self._timeout_ms / 1000)]
 
     def warnings(self) -> list[str]:
-        found = sqlite_library.warnings()  # synchronous=FULL is set here, not by the user
         if not self._bytes_max:
-            return found
+            return []
         return [
-            *found,
             f"sqlite: max_mib is {self._bytes_max // limits.MIB}: when it is full, values are "
             "evicted before they expire, and become cache misses",
         ]
@@ -219,18 +219,20 @@ class SqliteStore(OperationQueue):
                 return [], f"backing store (sqlite, {self.path}): {_FILE_GONE}", False
             database = self._open()
             if time.monotonic() >= self.tenancy.check_at:
-                self._check_age(database)
-                tables.verify_mark(database, self.tenancy)
+                with self._write_lock():
+                    self._check_age(database)
+                    tables.verify_mark(database, self.tenancy)
             self._inode = self._inode or os.stat(self.path).st_ino
             reading = all(op.kind in _READS for op in batch)
-            database.execute("BEGIN" if reading else "BEGIN IMMEDIATE")
-            space = 0 if reading else max(self._spare_bytes(), tables.free_bytes(database))
-            outcomes = list(_apply(database, batch, space))
-            if self._bytes_max and not reading:
-                written = (op.key for op in batch if op.kind == batching.WRITE)
-                tables.evict_oldest(database, written, self._bytes_max)
-            committing = True
-            database.execute("COMMIT")
+            with nullcontext() if reading else self._write_lock():
+                database.execute("BEGIN" if reading else "BEGIN IMMEDIATE")
+                space = 0 if reading else max(self._spare_bytes(), tables.free_bytes(database))
+                outcomes = list(_apply(database, batch, space))
+                if self._bytes_max and not reading:
+                    written = (op.key for op in batch if op.kind == batching.WRITE)
+                    tables.evict_oldest(database, written, self._bytes_max)
+                committing = True
+                database.execute("COMMIT")
         except (sqlite3.Error, OSError, ConfigProblem) as error:
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
                 self.writes_refused += 1
@@ -242,6 +244,9 @@ class SqliteStore(OperationQueue):
             with suppress(OSError):
                 self._last_write.watch_checkpoints()
         return outcomes, "", False
+
+    def _write_lock(self) -> AbstractContextManager[None]:
+        return write_lock(Path(self.path), self._busy_timeout_s)
 
     def _check_age(self, database: sqlite3.Connection) -> None:
         """Raise ConfigProblem if the file is an older copy of this installation's."""
@@ -280,9 +285,10 @@ class SqliteStore(OperationQueue):
         full = False
         if self._database is not None:
             try:
-                full = tables.sweep(self._database, batching.unix_ms())
-                self._shrink(self._database)
-                self._release_space(self._database)
+                with self._write_lock():
+                    full = tables.sweep(self._database, batching.unix_ms())
+                    self._shrink(self._database)
+                    self._release_space(self._database)
                 self._last_write.flush(self._database)
                 self._last_write.watch_checkpoints()
             except sqlite3.Error, OSError:  # locked or full; the next batch reports it
@@ -317,15 +323,15 @@ class SqliteStore(OperationQueue):
             wal_file.set_aside_if_stale(Path(self.path), evicts=bool(self._bytes_max))
             self._last_write.check_before_opening(accept=self.tenancy.accepts_older)
             self._has_opened = True
-        busy_timeout_s = self._timeout_ms / 2000
-        database = sqlite3.connect(self.path, timeout=busy_timeout_s, isolation_level=None)
+        database = sqlite3.connect(self.path, timeout=self._busy_timeout_s, isolation_level=None)
         try:
-            _enable_wal(database, busy_timeout_s)
+            _enable_wal(database, self._busy_timeout_s)
             database.execute("PRAGMA synchronous=FULL")
             database.execute("PRAGMA fullfsync=ON")  # on macOS, fsync does not flush the drive
             # Debian's SQLite would overwrite every freed page, so a large delete could time out.
             database.execute("PRAGMA secure_delete=FAST")
-            tables.prepare(database, self._cluster_id)
+            with self._write_lock():
+                tables.prepare(database, self._cluster_id)
         except BaseException:
             database.close()
             raise

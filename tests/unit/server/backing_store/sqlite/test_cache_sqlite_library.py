@@ -1,4 +1,4 @@
-"""Which SQLite versions the cache accepts, and which ones it warns about."""
+"""Which SQLite versions the cache accepts, and which ones need the write lock."""
 
 import sqlite3
 from pathlib import Path
@@ -8,9 +8,6 @@ import pytest
 from dss.base.errors import ConfigProblem
 from dss.server.backing_store import open_store
 from dss.server.backing_store.sqlite import library as sqlite_library
-
-RELEASED = "2022-12-28 14:03:47 df5c253c0b3dd24916e4ec7cf77d3db5294cc9fd45ae7b9c5e82ad8197f38a24"
-CHANGED = RELEASED[:-4] + "alt1"
 
 
 def test_too_old__is_refused_in_one_line_that_says_what_to_do(
@@ -28,31 +25,18 @@ def test_too_old__is_refused_in_one_line_that_says_what_to_do(
 
 
 @pytest.mark.parametrize(
-    ("version", "source_id", "has_it"),
+    ("version", "has_it"),
     [
-        ((3, 24, 0), RELEASED, True),
-        ((3, 40, 1), RELEASED, True),
-        ((3, 40, 1), CHANGED, False),
-        ((3, 44, 5), RELEASED, True),
-        ((3, 44, 6), RELEASED, False),
-        ((3, 45, 0), RELEASED, True),
-        ((3, 50, 7), RELEASED, False),
-        ((3, 51, 2), RELEASED, True),
-        ((3, 51, 3), RELEASED, False),
-        ((4, 0, 0), RELEASED, False),
+        ((3, 24, 0), True),
+        ((3, 44, 5), True),
+        ((3, 44, 6), False),
+        ((3, 45, 0), True),
+        ((3, 50, 7), False),
+        ((3, 51, 2), True),
+        ((3, 51, 3), False),
+        ((4, 0, 0), False),
     ],
 )
-def test_reset_bug__is_warned_of_where_it_is_certain(
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-    version: tuple[int, int, int],
-    source_id: str,
-    has_it: bool,
-) -> None:
-    name = ".".join(map(str, version))
+def test_reset_bug__is_assumed_before_each_fixed_version(monkeypatch, version, has_it):
     monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
-    monkeypatch.setattr(sqlite3, "sqlite_version", name)
-    monkeypatch.setattr(sqlite_library, "_source_id", lambda: source_id)
-    warnings = open_store(f"sqlite://{tmp_path}/memory.db", "test").warnings()
-    assert len(warnings) == has_it
-    assert all(f"SQLite {name} " in warning for warning in warnings)
+    assert sqlite_library.has_reset_bug() == has_it
