@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 from compose_stack import BUILD_S, ROOT, docker_problem, run_command
 
+from dss import __version__
 from dss.client import sync
 from helpers.manual.examples import examples
 from helpers.processes.free_ports import free_port
@@ -58,7 +59,8 @@ def test_documented_command__serves_the_host_and_other_containers(image: str, na
     page = examples(ROOT / "docs/operations/single-process.md")
     [text] = [each.text for each in page if "docker run" in each.text]
     port = free_port()
-    own = {"dss": name, "app": name, "dss-data:/data": f"{name}:/data", "dss-node:0.3.0": image}
+    own = {"dss": name, "app": name, "dss-data:/data": f"{name}:/data"}
+    own[f"dss-node:{__version__}"] = image
     own["127.0.0.1:8001:8001"] = f"127.0.0.1:{port}:8001"
     words = shlex.split(text[text.index("docker run") :].replace("\\\n", ""))
     docker(*(own.get(word, word) for word in words[1:]))
