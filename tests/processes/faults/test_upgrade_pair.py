@@ -83,6 +83,10 @@ def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(relea
             print(file=load.stdin, flush=True)
         assert all(load.stdout.readline() for load in loads), nodes.report()
 
+    def start_tasks(load):
+        print("tasks", file=load.stdin, flush=True)
+        assert load.stdout.readline(), nodes.report()
+
     def roll_out(level_max):
         for name in nodes.all_names():
             wait_for_progress()
@@ -102,14 +106,16 @@ def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(relea
         nodes.until(lambda: feature_levels(nodes) == {SERVED_LEVEL_MIN}, "the released level", 60)
         token_file = tmp_path / "token"
         token_file.write_text("0")
-        loads = [
+        old_load, new_load = loads = [
             start_load(stack, package, nodes.endpoints(), name, token_file)
             for name, package in (("old", released), ("new", ""))
         ]
+        start_tasks(old_load)
         roll_out(str(SERVED_LEVEL_MIN))
         assert feature_levels(nodes) == {SERVED_LEVEL_MIN}
         roll_out("newest")
         nodes.until(lambda: feature_levels(nodes) == {FEATURE_LEVEL}, "the level rises", 60)
+        start_tasks(new_load)  # The new SDK's tasks need the new level.
         wait_for_progress()
         # The standby must have every value too.
         nodes.until(lambda: replicating(nodes, servers), "a standby", 60).stop(lose_disk=True)

@@ -1,8 +1,9 @@
 """A program that uses all three services during an upgrade, with the SDK of either release.
 
 Usage: upgrade_load.py ENDPOINTS NAME TOKEN_FILE. For each line of input, it waits until every
-workload has made progress, and prints a line. At the end of its input, it checks that no confirmed
-write was lost. A violation ends it with a traceback.
+workload has made progress, and prints a line. The line `tasks` first adds a worker and its caller.
+At the end of its input, it checks that no confirmed write or result was lost. A violation ends it
+with a traceback.
 """
 
 import asyncio
@@ -12,13 +13,26 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from dss.client import Indeterminate, LockTimeout, NoQuorum, Overloaded, Unavailable, connect
+from dss.client import (
+    Indeterminate,
+    LockTimeout,
+    NoQuorum,
+    Overloaded,
+    Unavailable,
+    Worker,
+    connect,
+)
 
 TRANSIENT = (Indeterminate, LockTimeout, NoQuorum, Overloaded, Unavailable)
 TTL_S = 120
 TIMEOUT_S = 120
 INTERVAL_S = 0.02
 STEPS_PER_LINE = 10
+RESULT_TTL_S = 3600
+
+
+async def double(number: int) -> int:
+    return 2 * number
 
 
 class Load:
@@ -28,6 +42,9 @@ class Load:
         self.steps = (self.lock, self.send, self.receive, self.write, self.increment)
         self.attempted, self.succeeded = Counter(), Counter()
         self.sent, self.received, self.acked, self.written = set(), set(), set(), {}
+        self.worker = Worker(client, queue=f"{name}-tasks")
+        self.double = self.worker.task("double", result_ttl=RESULT_TTL_S)(double)
+        self.task_numbers = {}
         self.count = 0
         self.is_running = True
 
@@ -64,6 +81,15 @@ class Load:
         before, self.count = self.count, await self.client.cache.incr(self.name)
         assert before < self.count <= number, "an increment was lost or repeated"
 
+    async def call(self, number):
+        task_id = await self.double.send(number)
+        self.task_numbers[task_id] = number
+        await self.check_result(task_id)
+
+    async def check_result(self, task_id):
+        result = await self.double.result(task_id, wait=TIMEOUT_S)
+        assert result == 2 * self.task_numbers[task_id], f"{task_id} has another task's result"
+
     async def repeat(self, step):
         for number in itertools.takewhile(lambda _: self.is_running, itertools.count(1)):
             self.attempted[step] += 1
@@ -80,6 +106,8 @@ class Load:
     async def verify(self):
         for key, value in self.written.items():
             assert await self.client.cache.get(key) == value, f"{key} was lost"
+        for task_id in self.task_numbers:
+            await self.check_result(task_id)
         with suppress(TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
                 while self.sent - self.received:
@@ -96,14 +124,20 @@ async def main(endpoints, name, token_file):
         lines = asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(lines)
         await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
-        async with asyncio.TaskGroup() as tasks:
-            for step in load.steps:
-                tasks.create_task(load.repeat(step))
-            async for _ in lines:
-                await asyncio.wait_for(load.wait_for_progress(), TIMEOUT_S)
-                print("progress", flush=True)
-            load.is_running = False
-        await load.verify()
+        async with asyncio.TaskGroup() as workers:
+            async with asyncio.TaskGroup() as tasks:
+                for step in load.steps:
+                    tasks.create_task(load.repeat(step))
+                async for line in lines:
+                    if line == b"tasks\n":
+                        workers.create_task(load.worker.run(signals=False))
+                        load.steps += (load.call,)
+                        tasks.create_task(load.repeat(load.call))
+                    await asyncio.wait_for(load.wait_for_progress(), TIMEOUT_S)
+                    print("progress", flush=True)
+                load.is_running = False
+            await load.verify()
+            load.worker.stop()
     print(name, *(f"{s.__name__} {load.succeeded[s]}/{load.attempted[s]}" for s in load.steps))
 
 

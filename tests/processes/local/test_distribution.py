@@ -1,8 +1,9 @@
-"""DSS installs from a wheel and from a Git URL, and runs the tutorial and the README's example.
+"""DSS installs from a wheel and from a Git URL, and runs the tutorial and the examples.
 
 pip downloads the dependencies, so these tests need the package index.
 """
 
+import os
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from dss import __version__
+from helpers.manual.documents_reader import follow_documents_readme
 from helpers.manual.examples import ROOT, commands, examples
 from helpers.manual.tutorial_reader import follow_tutorial
 from helpers.processes.dss_up import Cluster, environment, request
@@ -50,7 +52,7 @@ def git_url() -> str:
 
 
 @pytest.mark.parametrize("requirement", [wheel, git_url])
-def test_fresh_environment__runs_the_tutorial_and_the_readme(requirement, tmp_path, monkeypatch):
+def test_fresh_environment__runs_the_tutorial_and_the_examples(requirement, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTHONPATH", raising=False)
     monkeypatch.chdir(follow_tutorial(tmp_path, requirement()))
@@ -65,5 +67,8 @@ def test_fresh_environment__runs_the_tutorial_and_the_readme(requirement, tmp_pa
         assert output(".venv/bin/python", "demo.py", DSS_ENDPOINTS=cluster.endpoints()) == shown
         for page in ("/ui/", "/docs"):
             assert request("GET", cluster.url("lock-1") + page).status == 200
+        search_path = f"{Path('.venv/bin').resolve()}{os.pathsep}{os.defpath}"
+        follow_documents_readme(cluster, Path.cwd(), search_path)
     finally:
         cluster.stop()
+    output(".venv/bin/python", "-m", "pytest", "examples/documents")
