@@ -1,6 +1,6 @@
 """Converts pydantic models to and from JSON.
 
-pydantic is optional and slow to import. A program that has a model has already imported it, so this
+pydantic is slow to import. A program that has a model has already imported it, so this
 module looks it up in `sys.modules`. Only `validator_of` imports it, for a type such as `Path`.
 """
 
@@ -11,8 +11,6 @@ from typing import Any, Final, NamedTuple, NewType, cast, get_args
 
 import msgspec
 
-_VERSION_MIN: Final = (2, 11)
-"""The first release that can validate a field by its name although it has an alias."""
 _SECRET_TYPES: Final = ("Secret", "SecretStr", "SecretBytes")
 _BASE64: Final[Any] = {"ser_json_bytes": "base64", "val_json_bytes": "base64"}
 """Outside models, bytes are Base64 as with msgspec, so that a constraint does not change them."""
@@ -142,7 +140,7 @@ def _validated(method: Callable[..., Any], value: Any, **options: bool) -> Any:
 
 @cached_by_type
 def supports(annotation: Any) -> bool:
-    """Return True if pydantic is installed, and can validate the type."""
+    """Return True if pydantic can validate the type."""
     try:
         validator_of(annotation)
     except TypeError:
@@ -153,12 +151,8 @@ def supports(annotation: Any) -> bool:
 @cached_by_type
 def validator_of(annotation: Any) -> _Validator:
     """Return the validator for a type. Raise TypeError if pydantic does not support it."""
-    try:
-        import pydantic
-    except ImportError:
-        raise TypeError(f"{annotation} needs pydantic, which is not installed") from None
-    if tuple(map(int, pydantic.VERSION.split(".")[:2])) < _VERSION_MIN:
-        raise TypeError(f"{annotation} needs pydantic 2.11 or later: pip install -U pydantic")
+    import pydantic
+
     try:
         if mentions_model(annotation) or _has_bytes_encoder(annotation):
             adapter = pydantic.TypeAdapter(annotation)
