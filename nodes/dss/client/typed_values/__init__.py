@@ -9,6 +9,7 @@ differs from the sender's also checks that it knows all classes and set fields o
 * `outlines.py`: a quick form of that check, for a model with the shape of an earlier one.
 * `versions.py`: the receiver's check, and the hints that it needs.
 * `unset_fields.py`: the hints that list the unset fields.
+* `time_zones.py`: the hints that name the time zones.
 * `layouts.py`: the hints that rebuild a value which the annotation alone does not restore.
 * `subclasses.py`: keeps the fields of a subclass that the annotation does not name in the process.
 * `conversion.py`: converts JSON to a type, with msgspec or pydantic.

@@ -34,6 +34,7 @@ from dss.client.typed_values.reflection import (
     nested_declarations,
     parts_of,
 )
+from dss.client.typed_values.time_zones import Zones, find_zones, with_zones
 from dss.client.typed_values.unset_fields import (
     Unset,
     drop_unset,
@@ -61,6 +62,7 @@ class Hints(msgspec.Struct, omit_defaults=True):
     """False if the sender had no annotation, as in `cache.set`."""
     refusal: str = ""
     """Why the JSON does not restore the value, if it was stored all the same."""
+    zones: Zones | None = None
 
 
 _NO_HINTS: Final = Hints()
@@ -106,9 +108,8 @@ def _decode(data: Any, hints: Hints, kind: Any) -> Any:
     # A union may have the sender's class, but prefer another. Text that was not counted is a str.
     if problem or (hints.digest and hints.layout is None and _has_text_in_union(kind)):
         with suppress(Exception):  # The first copy may be right, or else `problem` explains more.
-            value = _restore(
-                data, Hints(hints.unset, versions.layout_of(hints.classes, data)), kind
-            )
+            layout = versions.layout_of(hints.classes, data)
+            value = _restore(data, Hints(hints.unset, layout, zones=hints.zones), kind)
         if again := changed_class(value, kind):
             raise msgspec.ValidationError(problem or again)
     if hints.unset is not None:
@@ -130,7 +131,7 @@ def _restore(data: Any, hints: Hints, kind: Any) -> Any:
         value = from_json(data, kind) if isinstance(data, bytes) else convert(data, kind)
     if hints.unset is not None:
         mark_unset(value, hints.unset)
-    return value
+    return value if hints.zones is None else with_zones(value, hints.zones)
 
 
 def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
@@ -255,24 +256,28 @@ def _verified(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> En
         assert failure is not None
         raise failure
     comparison, layout = min(candidates, key=lambda candidate: candidate[0].conversions)
+    zones = None
+    if comparison.zones:
+        zones = find_zones(comparison.received, lambda copy: comparison.zones.get(id(copy), ""))
     if comparison.has_dropped:
-        return encode(comparison.received, kind)
+        return encode(with_zones(comparison.received, zones), kind)
     classes, unions = versions.classes_in(comparison.received, kind)
-    if not classes and layout is None and not has_named_fields(kind):
+    if not classes and layout is None and zones is None and not has_named_fields(kind):
         return Encoded(data)
     # A layout can name a subclass, whose fields are not part of the annotation's digest.
     digest = versions.digest_of(kind) if layout is None else ""
-    return Encoded(data, Hints(unset, layout, classes, unions, digest))
+    return Encoded(data, Hints(unset, layout, classes, unions, digest, zones=zones))
 
 
 def encode_untyped(value: Any) -> tuple[bytes, Hints | None]:
     """Return the JSON text and the hints of a value whose reader will choose the type."""
     text = json_text(value, "value", text_forms=True)
+    zones = None if is_plain(value) else find_zones(value)
     records: dict[type, list[Any]] = defaultdict(list)
     for record in outermost_records(value):
         records[type(record)].append(record)
     if not records:
-        return text, None
+        return text, Hints(is_typed=False, zones=zones) if zones else None
     if any(map(has_serializer, records)):
         text = json_text(pydantic_models.dump_as(value, Any), "value")
     hints = None
@@ -290,6 +295,7 @@ def encode_untyped(value: Any) -> tuple[bytes, Hints | None]:
     hints = hints or Hints(find_unset(value))
     hints.classes, hints.unions = versions.classes_in(value, Any)
     hints.is_typed = False
+    hints.zones = zones
     return text, hints
 
 

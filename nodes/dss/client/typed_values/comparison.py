@@ -9,7 +9,7 @@ Outside a record, no validator has seen a part yet, so one may still change it.
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import datetime, time
+from datetime import UTC, datetime, time
 from typing import Any, Final, NamedTuple
 
 from dss.client.pydantic_models import is_model, is_secret
@@ -31,6 +31,7 @@ from dss.client.typed_values.reflection import (
 )
 from dss.client.typed_values.subclasses import unnamed_base
 from dss.client.typed_values.table_rows import is_table
+from dss.client.typed_values.time_zones import zone_name
 
 _SETTINGS: Final[Mapping[type, str]] = {defaultdict: "default_factory", deque: "maxlen"}
 _COLLECTIONS: Final = SEQUENCES + SETS
@@ -83,6 +84,8 @@ class Comparison:
         """True if the copy has rightly omitted a field, which must then not be sent."""
         self.conversions = 0
         """How many parts have arrived with another type or length."""
+        self.zones: dict[int, str] = {}
+        """The time zones that the copy's datetimes lack, by their `id`."""
         self._compare(sent, received, _Place("$", kind, is_final))
 
     def _compare(self, sent: Any, received: Any, place: _Place) -> None:
@@ -118,6 +121,11 @@ class Comparison:
             self._compare_items(sent, [next(iter(received))] * len(sent), place)  # It has no order.
         elif not is_converted and place.is_final and not is_equal(sent, received):
             raise _masked(place) if is_secret(sent) else _changed(place)
+        if type(received) is datetime and isinstance(sent, datetime) and zone_name(sent):
+            # Decoding with pydantic never gives the object `UTC`, so a validator has chosen it.
+            is_normalized = not place.is_final and received.tzinfo is UTC
+            if not is_normalized:
+                self.zones[id(received)] = zone_name(sent)
         setting = None if is_converted else _SETTINGS.get(kind)
         if setting and getattr(sent, setting) not in (None, getattr(received, setting)):
             raise Altered(f"`{place.path}` would lose its {setting}: use a list or a dict")

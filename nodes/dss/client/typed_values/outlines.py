@@ -13,6 +13,7 @@ from uuid import UUID
 from dss.client.pydantic_models import cached_by_type, is_model
 from dss.client.typed_values.reflection import SCALARS, field_infos, is_record
 from dss.client.typed_values.table_rows import is_table
+from dss.client.typed_values.time_zones import zone_name
 from dss.client.typed_values.unset_fields import has_default
 
 PARTS_MAX: Final = 256
@@ -25,7 +26,7 @@ class Outline(NamedTuple):
     """The parts of a value, in breadth-first order."""
 
     shape: tuple[object, ...]
-    """All that a value's hints depend on: classes, lengths, enum members and unset fields."""
+    """All that a value's hints depend on: classes, lengths, enum members, zones, unset fields."""
     leaves: list[object]
 
 
@@ -50,6 +51,7 @@ def outline_of(value: Any) -> Outline | None:
             parts += (*part, *part.values())
         elif kind is datetime or kind is time:
             leaves.append((part.isoformat(), part.tzinfo is None))  # As in `is_equal`.
+            shape.append(zone_name(part))
         elif (names := _field_names(kind)) is not None:
             fields = vars(part)
             if tuple(fields) != names or part.__pydantic_private__ or part.__pydantic_extra__:
