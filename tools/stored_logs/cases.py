@@ -655,6 +655,26 @@ def fewer_partitions_across_an_upgrade(log: Log) -> None:
         log.upgrade()
 
 
+@case("metadata", since=8, levels_behind=1, PENDING_DROPS_MAX=2)
+def reused_names_across_an_upgrade(log: Log) -> None:
+    register_partition(log)
+    for name in ("before", "after"):
+        incarnation = log.do("put_queue", name=name)["version"]
+        log.do("delete_queue", name=name)
+        log.snapshot()
+        log.do("change_queue", name=name, dropped=0)
+        log.do("change_queue", name=name, dropped=incarnation)
+        log.upgrade()
+    for name in ("forgotten", "pending", "confirmed"):
+        incarnation = log.do("put_queue", name=name)["version"]
+        log.do("delete_queue", name=name)
+    log.do("confirm_drop", name="confirmed", incarnation=incarnation)
+    log.do("confirm_drop", name="pending", incarnation=0)
+    log.snapshot()
+    for name in ("forgotten", "pending", "confirmed"):
+        log.do("change_queue", name=name, dropped=0)
+
+
 @case("metadata", levels_behind=ALL_LEVELS)
 def definitions_through_every_level(log: Log) -> None:
     register_partition(log)

@@ -91,6 +91,10 @@ TASK_RECORDS_LEVEL: Final = 8
 """The lowest feature level at which a partition indexes task ids, and keeps ended records."""
 WORKFLOWS_LEVEL: Final = 8
 """The lowest feature level at which a partition stores the journals of runs."""
+PENDING_DROPS_LEVEL: Final = 8
+"""The lowest feature level at which the name of a deleted queue is reserved until every partition
+has dropped that queue.
+"""
 
 LEVELS: Final[dict[int, str]] = {
     8: "locks: an acquire without an `owner` is not re-entrant; queues: a backup keeps the work "

@@ -1,12 +1,12 @@
 """The commands and values of the metadata Raft group, as structs with validated bounds."""
 
 from collections.abc import Mapping
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
-from dss.base.limits import NAME_BYTES_MAX, NODES_PER_ROLE_MAX, PARTITIONS_MAX
+from dss.base.levels import BASE_LEVEL, PENDING_DROPS_LEVEL
+from dss.base.limits import NAME_BYTES_MAX, NODES_PER_ROLE_MAX, PARTITIONS_MAX, QUEUES_MAX
 from dss.server.common.internal_limits import CACHE_LEASE_MS_MAX
 from dss.server.core.machine import CommandCodec
 from dss.server.core.queues.commands import QueueSettings
@@ -169,6 +169,11 @@ class ChangeQueue(msgspec.Struct, frozen=True, omit_defaults=True):
     """The version of the definition for which the proposer has checked that `ordered` and
     `partitions` can change, or 0. The command fails if the queue has another version.
     """
+    dropped: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    """The incarnation of this name that the proposer has dropped in every partition, or 0. The
+    queue is not created while the drop of a later one is pending (`State.pending_drops`). None
+    skips the check, because a queue node of an older release cannot complete a drop.
+    """
 
 
 class DeleteQueue(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -185,6 +190,15 @@ class ExpireQueue(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: Name
     version: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class ConfirmDrop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Record that every partition has dropped a deleted queue, which frees its name."""
+
+    since_level: ClassVar[int] = PENDING_DROPS_LEVEL
+
+    name: Name
+    incarnation: Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Sync(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -286,6 +300,10 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """None below feature level 6."""
     cache_leases: tuple[tuple[str, int], ...] = ()
     """Each cache node's lease length, the most recently recorded last. Empty below level 6."""
+    pending_drops: tuple[tuple[str, int], ...] = ()
+    """The name and incarnation of each deleted queue that a partition may still have, the most
+    recently deleted last. Empty below level 8.
+    """
 
 
 META_OPS: dict[str, type[msgspec.Struct]] = {
@@ -299,6 +317,7 @@ META_OPS: dict[str, type[msgspec.Struct]] = {
     "change_queue": ChangeQueue,
     "delete_queue": DeleteQueue,
     "expire_queue": ExpireQueue,
+    "confirm_drop": ConfirmDrop,
     "sync": Sync,
     "swap_store_roles": SwapStoreRoles,
     "set_installation": SetInstallation,
@@ -311,6 +330,10 @@ MEMBERS_MAX = 3 * NODES_PER_ROLE_MAX
 LOST_DISKS_MAX = 8
 DELETIONS_MAX = 256
 """Reverted metadata can be recognized until this many further queues have been deleted."""
+PENDING_DROPS_MAX = QUEUES_MAX
+"""Enough to delete all queues during one outage. Beyond that, the oldest name is freed."""
+DROP_PENDING = "drop_pending"
+"""The error code for the creation of a queue whose name is in `State.pending_drops`."""
 
 
 def merge_settings(

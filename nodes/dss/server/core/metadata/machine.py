@@ -19,16 +19,20 @@ from dss.base.levels import (
     ENFORCED_LEVEL,
     INSTALLATION_LEVEL,
     KEY_CONTROL_LEVEL,
+    PENDING_DROPS_LEVEL,
     TASK_RECORDS_LEVEL,
 )
 from dss.base.limits import QUEUES_MAX
 from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake, check_snapshot_level
 from dss.server.core.metadata.commands import (
+    DROP_PENDING,
     LOST_DISKS_MAX,
     MEMBERS_MAX,
+    PENDING_DROPS_MAX,
     VACANT,
     AnnounceAddress,
     ChangeQueue,
+    ConfirmDrop,
     DeleteQueue,
     Deletions,
     ExpireQueue,
@@ -93,6 +97,7 @@ class MetaMachine:
         self.store_roles = StoreRoles()
         self.installation: InstallationId | None = None
         self.deletions: Deletions | None = None
+        self.pending_drops: dict[str, int] = {}
         self.cache_leases: dict[str, int] = {}
         self.members: dict[str, Member] = {}
         self.queues: dict[str, QueueEntry] = {}
@@ -108,6 +113,7 @@ class MetaMachine:
             ChangeQueue: self._change_queue,
             DeleteQueue: self._delete_queue,
             ExpireQueue: self._expire_queue,
+            ConfirmDrop: self._confirm_drop,
             Sync: self._sync,
             SwapStoreRoles: self._swap_store_roles,
             SetInstallation: self._set_installation,
@@ -156,6 +162,7 @@ class MetaMachine:
         self.origin = state.origin
         self.store_roles = state.store_roles or StoreRoles()
         self.installation, self.deletions = state.installation, state.deletions
+        self.pending_drops = dict(state.pending_drops)
         self.cache_leases = dict(state.cache_leases)
         self.members = {member.node_id: member for member in state.members}
         self.queues = {queue.name: queue for queue in state.queues}
@@ -189,6 +196,7 @@ class MetaMachine:
         assert 0 <= self.table_version <= self.version, context
         assert bool(self.table) == (self.table_version > 0), context
         assert len(self.queues) <= QUEUES_MAX, context
+        assert len(self.pending_drops) <= PENDING_DROPS_MAX, context
         assert len(self.members) <= MEMBERS_MAX, context
         for partition in self.table:
             ids = [replica.node_id for replica in partition.replicas]
@@ -217,6 +225,7 @@ class MetaMachine:
                 installation=self.installation,
                 deletions=self.deletions,
                 cache_leases=tuple(self.cache_leases.items()),
+                pending_drops=tuple(self.pending_drops.items()),
             )
         return self._state
 
@@ -404,6 +413,7 @@ class MetaMachine:
             if settings.partitions > len(self.table):
                 return _error(422, "invalid", f"the cluster has only {len(self.table)} partitions")
             layout = choose_layout(settings.partitions, self.table, self.queues.values())
+        self.pending_drops.pop(name, None)
         # Versions are never reused, so the creation version identifies the queue uniquely.
         version = self._bump_version()
         entry = self.queues[name] = QueueEntry(name, version, version, settings, layout)
@@ -411,6 +421,10 @@ class MetaMachine:
 
     def _change_queue(self, command: ChangeQueue) -> Result:
         queue = self.queues.get(command.name)
+        pending = self.pending_drops.get(command.name, 0)
+        if queue is None and command.dropped is not None and command.dropped < pending:
+            message = f"queue {command.name!r} is still being deleted: retry"
+            return 503, {"code": DROP_PENDING, "message": message, "incarnation": pending}
         settings = merge_settings(
             queue.settings if queue else None, command.settings, command.named
         )
@@ -435,7 +449,18 @@ class MetaMachine:
             self.queues[queue.name] = msgspec.structs.replace(
                 queue, incarnation=version, version=version, former_partitions=()
             )
+        elif self.level >= PENDING_DROPS_LEVEL:
+            self.pending_drops[queue.name] = queue.incarnation
+            if len(self.pending_drops) > PENDING_DROPS_MAX:
+                del self.pending_drops[next(iter(self.pending_drops))]
         return 200, {"version": version, "queue": queue}
+
+    def _confirm_drop(self, command: ConfirmDrop) -> Result:
+        """Leave the version unchanged, because no watcher needs the confirmation."""
+        if self.pending_drops.get(command.name) == command.incarnation:
+            del self.pending_drops[command.name]
+            self._state = None
+        return 200, {"version": self.version}
 
     def _expire_queue(self, command: ExpireQueue) -> Result:
         queue = self.queues.get(command.name)

@@ -8,10 +8,10 @@ A copy may list a queue that has been deleted since. A partition that has droppe
 to create it again (`Configure.drops`). In case it has missed the deletion too, a node without lock
 nodes also takes the newest copy of the queue nodes that it reaches.
 
-The queue may also have been created again. A message for the old one would be acknowledged, and
-then deleted with that queue. The node therefore accepts no send until the lock nodes have confirmed
-its metadata, or it has compared its copy with so many queue nodes that every partition has a quorum
-among them. It can then miss only a change that was made while no partition had a quorum.
+Until a partition learns of the deletion, it would acknowledge a message, and then delete it with
+the queue. The node therefore accepts no send until the lock nodes have confirmed its metadata, or
+it has compared its copy with so many queue nodes that every partition has a quorum among them. It
+can then miss only a change that was made while no partition had a quorum.
 """
 
 import asyncio

@@ -27,6 +27,7 @@ from dss.server.core.metadata.commands import (
     Address,
     AnnounceAddress,
     ChangeQueue,
+    ConfirmDrop,
     DeleteQueue,
     ExpireQueue,
     ForgetNode,
@@ -66,7 +67,7 @@ from dss.server.transport.ports import Peer, Reply, Transport
 
 log = logging.getLogger("dss.metadata")
 
-_PROPOSABLE: Final = (PutQueue, ChangeQueue, DeleteQueue, ExpireQueue, Sync)
+_PROPOSABLE: Final = (PutQueue, ChangeQueue, DeleteQueue, ExpireQueue, ConfirmDrop, Sync)
 """The metadata commands that another node may propose. Node registration is excluded because it has
 its own RPC, which uses the caller's authenticated identity. Partition assignment is excluded
 because only lock nodes may change it.

@@ -20,6 +20,7 @@ from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.core.metadata.commands import (
     Address,
     ChangeQueue,
+    ConfirmDrop,
     DeleteQueue,
     ExpireQueue,
     Partition,
@@ -169,7 +170,7 @@ class MetadataView:
         self._listeners.append(listener)
 
     async def propose(
-        self, command: PutQueue | ChangeQueue | DeleteQueue | ExpireQueue | Sync
+        self, command: PutQueue | ChangeQueue | DeleteQueue | ExpireQueue | ConfirmDrop | Sync
     ) -> tuple[int, Any]:
         """Propose a metadata change, and return its result once this node's copy reflects it.
 

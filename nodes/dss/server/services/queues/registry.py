@@ -6,20 +6,27 @@ all partitions.
 Each queue node reads definitions from its own copy of the metadata, which can lag by a Raft
 heartbeat. A lookup that finds no queue refreshes that copy, so a new queue is visible at once. A
 lookup cannot detect an outdated definition, so a change or deletion waits for the other nodes.
+
+A node that misses a deletion keeps sending to the deleted queue, and only a partition that has
+dropped the queue refuses those sends. The metadata therefore reserves the name until every
+partition has committed the drop. Otherwise a message for the new queue could be acknowledged, and
+then deleted with the old one.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from dss.base.error_text import managed_settings
-from dss.base.errors import Conflict, Invalid, RemoteError, Unavailable
+from dss.base.errors import Conflict, Indeterminate, Invalid, RemoteError, Unavailable
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import (
+    DROP_PENDING,
     ChangeQueue,
+    ConfirmDrop,
     DeleteQueue,
     ExpireQueue,
     QueueEntry,
@@ -97,7 +104,7 @@ class Registry:
         """
         if self._partitions.awaits_level():  # A message could get an id of an earlier cluster.
             raise Unavailable("the new cluster is starting: retry", retry_after_ms=200)
-        command = ChangeQueue(name, settings, named)
+        command = ChangeQueue(name, settings, named, dropped=0)
         count = self._partitions.count
         if (command.settings.partitions or 0) > count:
             raise Invalid(
@@ -205,8 +212,18 @@ class Registry:
             # The default is not named, so that it cannot conflict with an existing queue.
             settings = msgspec.structs.replace(command.settings, partitions=1)
             named = tuple(field for field in command.named if field != "partitions")
-            command = ChangeQueue(command.name, settings, named)
-        return await self._view.propose(command)
+            command = msgspec.structs.replace(command, settings=settings, named=named)
+        status, body = await self._view.propose(command)
+        if status != Unavailable.status or body["code"] != DROP_PENDING:
+            return status, body
+        drop = Drop(command.name, body["incarnation"])
+        if problem := _unconfirmed(drop, await asyncio.gather(*self._submit_everywhere(drop))):
+            raise Unavailable(f"the name cannot be used again yet: {problem}", retry_after_ms=1_000)
+        return await self._view.propose(msgspec.structs.replace(command, dropped=drop.incarnation))
+
+    def _submit_everywhere(self, drop: Drop) -> list[asyncio.Future[Result]]:
+        """Submit `drop` to all partitions, because dead letters can arrive in any."""
+        return [self._partitions.submit(each, drop) for each in range(self._partitions.count)]
 
     async def _check_dead_letter_queue(self, name: str, target: str) -> None:
         field = "dead_letter_queue"
@@ -223,7 +240,12 @@ class Registry:
             )
 
     async def delete(self, name: str) -> None:
-        """Delete a queue and all its messages. Raises RemoteError 404 `unknown_queue`."""
+        """Delete a queue and all its messages.
+
+        Raises:
+            RemoteError: 404 `unknown_queue`.
+            Indeterminate: the queue is enforced, and a partition has not confirmed the deletion.
+        """
         await self._wait_for_peers(await self._delete(DeleteQueue(name)))
 
     async def expire(self, entry: QueueEntry) -> None:
@@ -240,13 +262,20 @@ class Registry:
         deleted = as_kind(QueueEntry, body["queue"])
         drop = Drop(command.name, deleted.incarnation)
         partitions = range(self._partitions.count)
-        pending = [self._partitions.submit(each, drop) for each in partitions]
+        pending = self._submit_everywhere(drop)
         if deleted.settings.is_enforced:
             # Submitted together with the drops, so that no request finds the queue missing.
             version = int(body["version"])
             entry = msgspec.structs.replace(deleted, incarnation=version, version=version)
             pending += [submit_configure(self._partitions, each, entry) for each in partitions]
-        await asyncio.gather(*pending)
+        results = await asyncio.gather(*pending)
+        problem = _unconfirmed(drop, results[: len(partitions)])
+        if problem and deleted.settings.is_enforced:
+            # The name is in use again already, so no creation will wait for the drop.
+            raise Indeterminate(problem)
+        if not problem and (drop.queue, drop.incarnation) in self._view.state.pending_drops:
+            # If this fails, the next creation of the name repeats the drop.
+            await self._view.propose(ConfirmDrop(drop.queue, drop.incarnation))
         return int(body["version"])
 
     async def get(self, name: str) -> QueueEntry:
@@ -298,6 +327,17 @@ def _report_managed(command: ChangeQueue, stored: QueueSettings) -> None:
         if command.named == ("paused",):  # The caller would believe that deliveries have stopped.
             raise Conflict("managed", message)
         _log.warning("%s", message)
+
+
+def _unconfirmed(drop: Drop, results: Sequence[Result]) -> str:
+    """Describe the first partition whose result for `drop` is an error, or return ""."""
+    for partition, (status, _) in enumerate(results):
+        if status >= 400:
+            return (
+                f"partition {partition} has not confirmed the deletion of queue {drop.queue!r}. "
+                "Retry once it has a leader (dss status)"
+            )
+    return ""
 
 
 def _checked(status: int, body: Any) -> Any:

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Unavailable
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.services.metadata import saved
 from helpers.in_process.queue_services import World
@@ -27,6 +27,8 @@ class Cluster:
         self.world, self.files = World(partitions=2), {}
         self.sent = {}
         """The number of acknowledged sends of each existing queue."""
+        self.reserved = set()
+        """The names that were deleted in an outage of the partitions, and not created since."""
 
         async def inline(function, *args):
             return function(*args)
@@ -52,13 +54,20 @@ class Cluster:
     async def restart(self, name):
         await self._add_service(await self.world.restart(name))
 
-    async def toggle(self, node, name):
+    async def toggle(self, node, name, *, in_outage=False):
         """Create or delete a queue."""
-        if self.sent.pop(name, None) is None:
-            await self.world.nodes[node].queues.put(name, QueueSettings())
-            self.sent[name] = 0
+        queues = self.world.nodes[node].queues
+        if self.sent.pop(name, None) is not None:
+            await queues.delete(name)
+            if in_outage:
+                self.reserved.add(name)
+        elif in_outage and name in self.reserved:
+            with pytest.raises(Unavailable):
+                await queues.put(name, QueueSettings())
         else:
-            await self.world.nodes[node].queues.delete(name)
+            await queues.put(name, QueueSettings())
+            self.sent[name] = 0
+            self.reserved.discard(name)
 
     async def send(self, node, name):
         with suppress(DssError):
@@ -94,7 +103,7 @@ async def test_outdated_copies__lose_no_send_and_catch_up_from_peers(seed, monke
             partitions_miss_it = rng.random() < 0.4
             end_outage = world.outage() if partitions_miss_it else lambda: None
             for _ in range(rng.randint(1, 4)):
-                await cluster.toggle(witness, rng.choice(NAMES))
+                await cluster.toggle(witness, rng.choice(NAMES), in_outage=partitions_miss_it)
             await asyncio.sleep(1)
             # Either the partitions or one reachable node know of the changes.
             world.link("lock-1", up=False)
