@@ -19,6 +19,8 @@ PARENT_HEADER: Final = "dss-parent"
 """Marks a child. It has the id of the parent run, a space, and the parent's queue."""
 STEP_ENTRIES_MAX: Final = 5 * RUN_STEPS_MAX
 """A step has several entries if it waits, or if it fails and is redriven."""
+STEP_ARGUMENTS_MAX: Final = 12
+"""How many digests of its arguments a step records."""
 RECORD_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 """The values and children of one `run.record`, which is one command in the Raft log."""
 TIME_MS_MAX: Final = 10**14
@@ -52,6 +54,8 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="entry", t
     """The `number` of the signal that the step has consumed, or null for none."""
     at_ms: Count = 0
     """When the entry was recorded, in ms. The node sets it."""
+    arguments: Annotated[tuple[Count, ...], msgspec.Meta(max_length=STEP_ARGUMENTS_MAX)] = ()
+    """Digests of the step's arguments, by which a worker notices a replay in another order."""
 
 
 CONTINUED: Final = Step("dss:continued", "note", "succeeded")

@@ -74,7 +74,7 @@ def test_step__returns_the_same_copy_in_the_first_execution_and_in_a_replay(lab)
     ("function", "problem"),
     [
         (lambda: Invoice(date.min), "annotate the function's return type"),
-        (uuid4, "would arrive as a str"),
+        (lambda: [uuid4()], "would arrive as a str"),
         (lambda: b"bytes", "JSON does not have"),
         (lambda: "x" * BODY_BYTES_MAX, "return a reference"),
     ],

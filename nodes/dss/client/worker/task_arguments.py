@@ -60,6 +60,13 @@ class ArgumentConverter:
         converter._result = cls("", function)._result
         return converter
 
+    @classmethod
+    def of_type(cls, kind: type) -> ArgumentConverter:
+        """Return a converter of only results, which have this class."""
+        converter = cls("", lambda: None)
+        converter._result = _Parameter("result", kind)
+        return converter
+
     # --- annotations ------------------------------------------------------------------------
 
     @cached_property

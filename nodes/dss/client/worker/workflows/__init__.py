@@ -8,6 +8,7 @@ Start reading at `run.py`, the public API, and then `execution.py`.
 * `execution.py`: one call of a workflow's function, and the reasons for which it stops early.
 * `operations.py`: the rules that all methods of a `Run` share, such as the replay.
 * `steps.py`, `waits.py`, `gathers.py`: the operations.
+* `step_arguments.py`: notices that a replay has moved an argument to another step.
 * `scheduler.py`: orders the results of concurrent operations, and decides when to suspend.
 * `task_branches.py`, `thread_branches.py`: find out whether the workflow's own code can continue.
 * `journal.py`: the worker's copy of a run's journal.

@@ -28,6 +28,7 @@ from dss.client.worker.tasks import RetryPolicy
 from dss.client.worker.workflows.errors import InvalidStep, LeaseLost, Suspended, Unreadable
 from dss.client.worker.workflows.journal_client import JournalClient
 from dss.client.worker.workflows.scheduler import Call, Scheduler, Suspension
+from dss.client.worker.workflows.step_arguments import MovedArguments
 from dss.client.worker.workflows.task_branches import TaskBranches, scope
 from dss.client.worker.workflows.thread_branches import ThreadBranches, calling_thread
 from dss.client_common.thread_contexts import uninherited
@@ -98,6 +99,9 @@ class Execution:
         self.is_blocking = False
         self.names: set[str] = set()
         """The names of the steps that this execution has reached."""
+        self.moved_arguments = MovedArguments()
+        self.handler_steps: set[str] = set()
+        """The steps of a cancelled run that are part of an error's handler."""
         self.has_progressed = False
         self.cancelled_at: int | None = None
         """The position in the journal at which the run's cancellation has reached the workflow."""

@@ -98,12 +98,19 @@ class RunExecutor:
     async def _on_end(self, execution: Execution, verdict: Verdict) -> Verdict:
         """Return the verdict of a function that has returned or raised by itself."""
         journal = execution.journal
-        is_cleanup = execution.attempt.is_cleanup or execution.cancelled_at is not None
+        # A run that has done all its work before the cancellation reached it keeps its success.
+        is_cleanup = execution.cancelled_at is not None or (
+            execution.attempt.is_cleanup and not isinstance(verdict, Succeeded)
+        )
         if isinstance(verdict, Retried | Failed) and verdict.error is not None:
             causes = _failed_steps(execution, verdict.error)
             if is_cleanup:  # Only the failure of a cleanup step outweighs the cancellation.
                 start = execution.cancelled_at or math.inf
-                causes = [name for name in causes if journal.positions[name] > start]
+                causes = [
+                    name
+                    for name in causes
+                    if journal.positions[name] > start or name in execution.handler_steps
+                ]
             if causes and (
                 is_cleanup or isinstance(verdict, Failed) or _is_recorded(verdict.error)
             ):

@@ -114,12 +114,13 @@ class Operation(ABC):
                 self._scheduler.must_cancel = False
             return entry
         try:
-            if is_abandoned or self._scheduler.must_cancel:
+            is_spared = self.name in self._execution.handler_steps
+            if is_abandoned or (self._scheduler.must_cancel and not is_spared):
                 self._has_begun = entry is not None
                 self._call.is_abandoned = is_abandoned
                 self._check(await self._scheduler.park(self._call))
                 entry = None
-            if self._has_missed_cancellation():
+            if not is_spared and self._has_missed_cancellation():
                 raise _Cancellation
             self._has_begun = True
             self._call.is_abandoned = False

@@ -61,6 +61,9 @@ class Branches(Protocol):
     def knows_cancellation(self) -> bool:
         """Return True if the current call's branch has got or is handling a cancellation."""
 
+    def handles_error(self) -> bool:
+        """Return True if the current call is part of an `except` or `finally` for an error."""
+
     def note_cancellation(self) -> None:
         """Record that the current call raises `RunCancelled`."""
 

@@ -4,8 +4,11 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from functools import partial
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -19,14 +22,14 @@ from dss.client.queues.consumer import reason_of
 from dss.client.queues.task_logs import label_of, log_task
 from dss.client.signatures import signature_of
 from dss.client.typed_values import codec
-from dss.client.typed_values.reflection import SCALARS
+from dss.client.typed_values.reflection import SCALARS, is_record
 from dss.client.worker.errors import Reject, TaskFailed, is_rejection
-from dss.client.worker.results import decode_stored
 from dss.client.worker.task_arguments import ArgumentConverter
 from dss.client.worker.tasks import TaskBase
-from dss.client.worker.workflows.errors import InvalidStep
+from dss.client.worker.workflows.errors import InvalidStep, Unreadable
 from dss.client.worker.workflows.execution import Ended, Execution
 from dss.client.worker.workflows.operations import Operation, error_text
+from dss.client.worker.workflows.step_arguments import digests_of
 from dss.client.worker.workflows.task_branches import scope
 
 SLOW_TEXT_CHARS: Final = 20_000
@@ -35,6 +38,23 @@ SLOW_TEXT_CHARS: Final = 20_000
 _log = logging.getLogger("dss.worker")
 _UNTYPED: Final = ArgumentConverter("", lambda: None)
 _converters: Final[WeakKeyDictionary[Any, ArgumentConverter]] = WeakKeyDictionary()
+_STANDARD: Final = {
+    kind.__name__: ArgumentConverter.of_type(kind)
+    for kind in (date, datetime, time, timedelta, Decimal, UUID)
+}
+"""The results that need no annotation, because `datetime.now` and `uuid4` cannot get one."""
+
+
+class _Result(msgspec.Struct, frozen=True):
+    """The value of a step's entry."""
+
+    value: Any = None
+    hints: Any = None
+    type: str = ""
+    """The key in `_STANDARD`, if the function has no annotation."""
+
+
+_decode_result: Final = msgspec.json.Decoder(_Result).decode
 
 
 class _Stored(NamedTuple):
@@ -74,6 +94,8 @@ def _converter_of(function: Callable[..., Any]) -> ArgumentConverter:
 
 
 def _new_converter(function: Callable[..., Any]) -> ArgumentConverter:
+    if isinstance(function, type) and is_record(function):
+        return ArgumentConverter.of_type(function)
     try:
         is_typed = signature_of(function).return_annotation is not inspect.Signature.empty
     except ValueError:  # It is implemented in C.
@@ -107,8 +129,24 @@ class FunctionStep(Operation):
         if self._is_async and execution.is_blocking:
             raise InvalidStep(f"step {name!r:.60} is `async def`, so its workflow must be too")
         self._function = partial(function, *args, **kwargs)
+        self._arguments = digests_of(self._function)
         self._stored: _Stored | None = None
         self._error: BaseException | None = None
+
+    async def _conclude(self) -> Step:
+        execution = self._execution
+        entry = self._journal.steps.get(self.name)
+        recorded = () if entry is None else entry.arguments
+        if former := execution.moved_arguments.former_step(self.name, recorded, self._arguments):
+            raise Unreadable(
+                f"step {self.name!r} has an argument that step {former!r} had when it ran, so the "
+                "run would repeat one item and skip another, as in a loop over a set",
+                "Give the items their first order, and loop over sorted(items) in new runs",
+            )
+        # A cancellation must not leave a compensation half done, so it waits for such steps.
+        if execution.attempt.is_cleanup and self._scheduler.branches.handles_error():
+            execution.handler_steps.add(self.name)
+        return await super()._conclude()
 
     async def _execute(self, waiting: Step | None) -> Step:
         execution = self._execution
@@ -122,6 +160,7 @@ class FunctionStep(Operation):
         began_s = clock_s()
         stored, error = await self._run()
         duration_ms = round(1_000 * (clock_s() - began_s))
+        record = partial(self._record, duration_ms=duration_ms, arguments=self._arguments)
         attempt = execution.attempt
         if execution.is_interrupted and (
             error is not None or attempt.is_requeued or attempt.subprocesses.has_stopped_any
@@ -129,7 +168,7 @@ class FunctionStep(Operation):
             await self._halt_if_stopping()  # The interruption may have caused this outcome.
         if error is None:
             self._stored = stored
-            return await self._record("succeeded", value=stored.text, duration_ms=duration_ms)
+            return await record("succeeded", value=stored.text)
         # An error such as SystemExit or `Snooze` says nothing about the step.
         if not (is_rejection(error) or (is_last_attempt and isinstance(error, Exception))):
             execution.fail_attempt(error)
@@ -139,7 +178,7 @@ class FunctionStep(Operation):
         label = label_of(attempt.queue, attempt.message)
         text = "%s: step %r has failed: %s"
         log_task(_log, logging.WARNING, label, text, self.name, reason, error=error)
-        return await self._record("failed", error=reason, duration_ms=duration_ms)
+        return await record("failed", error=reason)
 
     async def _run(self) -> Ended:
         """Call the function. The value of the result is a `_Stored`."""
@@ -183,10 +222,14 @@ class FunctionStep(Operation):
         is_untyped = self._converter is _UNTYPED and type(value) not in SCALARS
         if is_untyped and any(True for _ in codec.outermost_records(value)):
             raise TypeError("it would arrive as a dict: annotate the function's return type")
-        data, hints = self._converter.encode_result(value)
+        type_name = type(value).__name__
+        is_standard = is_untyped and type_name in _STANDARD
+        converter = _STANDARD[type_name] if is_standard else self._converter
+        data, hints = converter.encode_result(value)
         if hints is not None and hints.refusal:
             raise TypeError(f"{hints.refusal} (of the function's return type)")
-        text = json_text({"value": data} if hints is None else {"value": data, "hints": hints})
+        result = {"value": data} if hints is None else {"value": data, "hints": hints}
+        text = json_text(result | {"type": type_name} if is_standard else result)
         if len(text) > BODY_BYTES_MAX:
             raise Invalid(
                 f"it has {len(text):,} bytes as JSON, and at most {BODY_BYTES_MAX:,} are allowed. "
@@ -195,8 +238,11 @@ class FunctionStep(Operation):
         return text.decode()
 
     def _decode(self, text: str) -> Any:
-        stored = decode_stored(text)
-        return self._converter.restore_result(stored.value, stored.hints)
+        stored = _decode_result(text)
+        converter = self._converter
+        if converter is _UNTYPED:
+            converter = _STANDARD.get(stored.type, converter)
+        return converter.restore_result(stored.value, stored.hints)
 
     async def _result(self, entry: Step) -> Any:
         if entry.state == "failed":

@@ -61,6 +61,10 @@ class TaskBranches:
         self._callers: set[_Task] = set()
         self._informed: set[_Task | None] = set()
         """The branches that know of a cancellation, and those that they have started since."""
+        self._handlers: set[_Task | None] = set()
+        """The branches that were started while their creator handled an error."""
+        self._outer_error = sys.exception()
+        """The error that the code around the event loop handles, which every task sees."""
 
     def start[T](self, function: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run the workflow's function as the first branch."""
@@ -79,6 +83,8 @@ class TaskBranches:
             self._tasks.add(task)
             if self.knows_cancellation():
                 self._informed.add(task)
+            if self.handles_error():
+                self._handlers.add(task)
             task.add_done_callback(self._on_done)
             self._on_change()
 
@@ -86,6 +92,7 @@ class TaskBranches:
         self._tasks.discard(task)
         self._callers.discard(task)
         self._informed.discard(task)
+        self._handlers.discard(task)
         # `exception()` would keep asyncio from logging an error that no code retrieves.
         if not task.cancelled() and (error := getattr(task, "_exception", None)) is not None:
             self._on_error(error)
@@ -100,6 +107,11 @@ class TaskBranches:
 
     def knows_cancellation(self) -> bool:
         return asyncio.current_task() in self._informed or is_cancellation(sys.exception())
+
+    def handles_error(self) -> bool:
+        error = sys.exception()
+        is_handling = isinstance(error, Exception) and error is not self._outer_error
+        return is_handling or asyncio.current_task() in self._handlers
 
     def note_cancellation(self) -> None:
         self._informed.add(asyncio.current_task())

@@ -41,6 +41,7 @@ class ThreadBranches:
         self._first = threading.get_ident()
         self._informed: set[int | None] = set()
         self._earlier = set(threading.enumerate())
+        self._outer_error = sys.exception()
 
     def enter(self) -> None:
         """Record that the current thread calls the `Run`."""
@@ -59,6 +60,13 @@ class ThreadBranches:
         return any(
             thread in self._informed or is_cancellation(errors.get(thread or 0))
             for thread in (calling_thread.get(), self._first)
+        )
+
+    def handles_error(self) -> bool:
+        errors = sys._current_exceptions()
+        return any(
+            isinstance(error, Exception) and error is not self._outer_error
+            for error in (errors.get(calling_thread.get() or 0), errors.get(self._first))
         )
 
     def note_cancellation(self) -> None:
