@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from dss.base.limits import BATCH_ITEMS_MAX, DELAY_MS_MAX
 from dss.server.core.queues.blocks import OUTCOME
-from dss.server.core.queues.endings import CANCELLED
+from dss.server.core.queues.endings import CANCELLED, FAILED
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.page_groups import unpack_pages
 from dss.server.core.queues.queue import Queue
@@ -31,7 +31,7 @@ def ended_records(
 ) -> Iterator[TaskRecord]:
     """Yield a queue's records as of log time `log_ms`, and those that the restore implies."""
     now_ms = machine.unix_clock.unix_ms(log_ms)
-    stored = _stored(machine, queue, read)
+    stored = _with_ordered_ends(_stored(machine, queue, read))
     for record in chain(stored, _cancelled_leases(machine, queue, now_ms), _aliases(queue, now_ms)):
         if record.expires_at_ms <= now_ms:
             continue
@@ -48,6 +48,22 @@ def _stored(machine: QueueMachine, queue: Queue, read: Reader) -> Iterator[TaskR
             for page in unpack_pages(group.pages):
                 yield from map(decode_record, decode_page(read(page.sequence)))
         yield from map(decode_record, series.open)
+
+
+def _with_ordered_ends(records: Iterator[TaskRecord]) -> Iterator[TaskRecord]:
+    """Give a redriven message's ending a later time than its failure.
+
+    A lookup orders restored records by their times, and a new leader's clock can be behind.
+    """
+    failures: dict[int, tuple[int, int]] = {}
+    for record in records:
+        number, failed_at_ms = failures.get(record.sequence, (0, 0))
+        if number < record.number and record.ended_at_ms <= failed_at_ms:
+            yield replace(record, ended_at_ms=failed_at_ms + 1)
+        else:
+            yield record
+        if record.outcome == FAILED:
+            failures[record.sequence] = record.number, max(record.ended_at_ms, failed_at_ms + 1)
 
 
 def _cancelled_leases(machine: QueueMachine, queue: Queue, now_ms: int) -> Iterator[TaskRecord]:

@@ -125,7 +125,7 @@ class _Lookup:
         if row is not None and row.outcome is None:
             return row
         records = self._newest_records(sequence, with_aliases=False)
-        record = max(records, key=lambda one: (one.ended_at_ms, one.number), default=None)
+        record = max(records, key=_position, default=None)
         if record is not None and record.expires_at_ms <= self._now_ms:
             record = None
         if row is not None and row.key is not None and record is None:
@@ -272,10 +272,18 @@ class _Lookup:
             yield decode_page(payload)
 
 
+def _position(record: TaskRecord) -> tuple[bool, int, int]:
+    """Order the endings of one message. A new leader's clock can be behind, so the log decides.
+
+    Restored records are older than the others, and have only their times.
+    """
+    return not record.is_restored, record.ended_at_ms * record.is_restored, record.number
+
+
 def _without_replaced(records: list[TaskRecord]) -> list[TaskRecord]:
     """Keep only the last ending of each message."""
     last: dict[tuple[bool, int], TaskRecord] = {}
-    for record in sorted(records, key=lambda one: (one.ended_at_ms, one.number)):
+    for record in sorted(records, key=_position):
         if record.outcome != ALIAS:
             # Each restored record has got a sequence number of its own.
             message = record.sent_at_ms if record.is_restored else record.sequence

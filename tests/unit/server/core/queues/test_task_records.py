@@ -171,6 +171,19 @@ def test_redrive__outdates_the_failure_and_its_result(is_moved):
     assert (bench.find("a").outcome, bench.find("a").record.result) == (endings.DELETED, None)
 
 
+def test_success_after_a_redrive__outdates_the_failure_although_the_clock_went_back():
+    bench = TaskBench()
+    bench.do(c.SetClock(1_800_000_000_000))
+    sequence = bench.put("a")
+    bench.do(c.Reject("jobs", bench.lease()))
+    bench.do(c.SetClock(1_800_000_000_000 - 60_000))
+    bench.do(c.Redrive("jobs"))
+    # The longer TTL puts the second record into another series.
+    results = (c.TaskResult(b"1", 9 * DAY_MS),)
+    bench.do(c.AckWithResults("jobs", bench.lease(), ending=Ending(SUCCEEDED), results=results))
+    assert bench.find("a").outcome == bench.find(sequence).outcome == SUCCEEDED
+
+
 def test_redrive_to_another_queue__is_an_end_in_the_first_one():
     bench = TaskBench()
     bench.do(c.Configure("other", 2, 2, c.QueueSettings()))
