@@ -390,6 +390,12 @@ def test_cache_fills_the_disk__queues_and_deletes_still_work(serve: Serve) -> No
         serve.start()
         with sync.connect(serve.url) as client:
             client.queue("jobs").create()
+            wait_until(
+                "both logs have allocated a spare segment",
+                lambda: len(list(serve.data.glob("*/wal/spare-*"))) >= 2,
+                60,
+            )
+            time.sleep(2)  # The queue node measures its disk once a second.
             client.queue("jobs").send(value)
             assert client.cache.get("k0") == value.decode()
             client.cache.delete_many([f"k{number}" for number in range(count)])

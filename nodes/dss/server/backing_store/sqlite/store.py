@@ -32,9 +32,10 @@ from dss.server.backing_store.sqlite.mark_holder import SqliteMarkHolder
 from dss.server.backing_store.sqlite.write_lock import write_lock
 from dss.server.common import internal_limits
 
-SQLITE_RESERVE_FACTOR: Final = 2
-"""A SQLite backing store refuses values while the free disk space is less than this multiple of a
-queue node's reserve. Deletes then still work, and so do the queues on the same disk.
+HEADROOM_DIVISOR: Final = 4
+"""Beyond a queue node's reserve, values leave this fraction of the disk free, up to another
+DISK_RESERVE_BYTES. Deletes then still work, and so do the queues on the same disk, even after the
+lock and queue nodes have allocated their spare log segments.
 """
 SWEEP_EVERY_S: Final = 1.0
 STOP_TIMEOUT_S: Final = 5.0
@@ -267,8 +268,9 @@ class SqliteStore(OperationQueue):
         """Return how many bytes of values fit on the disk, which is negative inside the reserve."""
         total, _, free = shutil.disk_usage(Path(self.path).parent)
         reserve = min(limits.DISK_RESERVE_BYTES, total // internal_limits.DISK_RESERVE_DIVISOR)
+        headroom = min(limits.DISK_RESERVE_BYTES, total // HEADROOM_DIVISOR)
         # A value is in the write-ahead log and in the database.
-        return (free - SQLITE_RESERVE_FACTOR * reserve) // 2
+        return (free - reserve - headroom) // 2
 
     def _roll_back(self) -> bool:
         """Roll back by closing the connection, which is reopened later. Return True on success."""
