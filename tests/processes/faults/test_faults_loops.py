@@ -30,6 +30,7 @@ RARE_LOOPS = {
     "Downlinks._watch",  # runs while a large response is sent
     "UnknownTasks._offer",  # runs while a worker lacks a task
     "CacheProcess._start_when_agreed",  # usually returns before the error is injected
+    "Courier._scan",  # so does this one, without thousands of runs
     "LinkMonitor._check",  # these two run only on a follower that forwards commands
     "Forwarder._sweep",
 }

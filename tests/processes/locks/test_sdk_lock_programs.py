@@ -93,7 +93,7 @@ def shop(cluster: Cluster) -> Iterator[str]:
         del shipping[order]
         return {"token": held.token}
 
-    server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="critical"))
+    server = uvicorn.Server(uvicorn.Config(app, port=0, ws="none", log_level="critical"))
     thread = threading.Thread(target=server.run)
     thread.start()
     wait_until("the service listens", lambda: server.started, 30)
