@@ -12,7 +12,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 @pytest.fixture
 def nodes(tmp_path):
-    cluster = NodeProcesses(tmp_path, (1, 3, 0), {"REPLICATION_FACTOR": "1", "PARTITIONS": "6"})
+    # From level 8, the name could not be reused while a partition is down.
+    env = {"REPLICATION_FACTOR": "1", "PARTITIONS": "6", "FEATURE_LEVEL_MAX": "7"}
+    cluster = NodeProcesses(tmp_path, (1, 3, 0), env)
     try:
         cluster.start()
         yield cluster
