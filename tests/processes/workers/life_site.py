@@ -167,9 +167,9 @@ class Celery:
         return sent.id, sent.id
 
     def wait(self, sent):
-        from celery.exceptions import TimeoutError
+        from celery.exceptions import TimeoutError, WorkerLostError
 
-        with suppress(TimeoutError):
+        with suppress(TimeoutError, WorkerLostError):
             result = self.app.AsyncResult(sent)
             value = result.get(timeout=WAIT_S, propagate=False)
             return value if result.successful() else None
