@@ -183,7 +183,9 @@ def test_emptied_queue__frees_its_memory(allocated, emptied_by):
     machine.next_due_ms()
     machine.shrink()
     assert machine.memory_bytes == 0
-    assert allocated() < 20 * COUNT + machine.recent_endings.memory
+    # About 50 KB are caches, whose size depends on earlier tests. One leaked object per message
+    # would add at least 32 bytes each.
+    assert allocated() < 32 * COUNT + machine.recent_endings.memory
 
 
 def test_shrink__visits_an_emptied_queue_once_and_never_an_unused_one(monkeypatch):
