@@ -103,7 +103,7 @@ def test_results__replace_every_marked_table_and_the_headlines_but_no_prose(tmp_
     assert "| 7,000 (1.50/25.0) | 14,000 (1.50/25.0) | 0.50 |" in texts[pages.PERFORMANCE]
     assert "| 7,000 | etcd: 14,000 |" in texts[pages.README]
     assert pages.SLOWDOWN.search(texts[pages.README])[0].split() == ["2.0", "to", "2.0"]
-    assert "| Messages | 230 per core |" in texts[pages.PRODUCTION]
+    assert "| Messages | 460 per core |" in texts[pages.PRODUCTION]
 
 
 @pytest.mark.slow
