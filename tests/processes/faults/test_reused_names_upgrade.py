@@ -24,10 +24,16 @@ def test_every_mix_of_releases__a_name_can_be_reused(released, tmp_path):
 
         return nodes.until(attempt, f"{method} on {node}", 30).status
 
-    def reuse_name():
+    def reuse_name(*, is_reserved=False):
         for deleter, creator in product(["queue-1", "queue-2"], repeat=2):
             assert call("DELETE", deleter) == 204
-            assert call("PUT", creator) == 201
+            if is_reserved and deleter == creator == "queue-2":
+                # The old node cannot confirm its drop, so only a new one may reuse the name.
+                refusal = request("PUT", f"{nodes.url(creator)}/v1/queues/jobs")
+                assert (refusal.status, "still being deleted" in str(refusal.body)) == (503, True)
+                assert call("PUT", "queue-1") == 201
+            else:
+                assert call("PUT", creator) == 201
 
     def lock_levels():
         report = request("GET", f"{nodes.url('lock-1')}/v1/raft/status").body
@@ -41,7 +47,7 @@ def test_every_mix_of_releases__a_name_can_be_reused(released, tmp_path):
         reuse_name()
         upgrade("lock-1")
         nodes.until(lambda: lock_levels() == {FEATURE_LEVEL}, "the level rises", 30)
-        reuse_name()
+        reuse_name(is_reserved=True)
     finally:
         nodes.stop()
     assert not [line for lines in nodes.logs.values() for line in lines if "Traceback" in line]

@@ -169,10 +169,9 @@ class ChangeQueue(msgspec.Struct, frozen=True, omit_defaults=True):
     """The version of the definition for which the proposer has checked that `ordered` and
     `partitions` can change, or 0. The command fails if the queue has another version.
     """
-    dropped: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    dropped: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The incarnation of this name that the proposer has dropped in every partition, or 0. The
-    queue is not created while the drop of a later one is pending (`State.pending_drops`). None
-    skips the check, because a queue node of an older release cannot complete a drop.
+    queue is not created while the drop of a later one is pending (`State.pending_drops`).
     """
 
 

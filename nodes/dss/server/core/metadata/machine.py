@@ -422,7 +422,7 @@ class MetaMachine:
     def _change_queue(self, command: ChangeQueue) -> Result:
         queue = self.queues.get(command.name)
         pending = self.pending_drops.get(command.name, 0)
-        if queue is None and command.dropped is not None and command.dropped < pending:
+        if queue is None and command.dropped < pending:
             message = f"queue {command.name!r} is still being deleted: retry"
             return 503, {"code": DROP_PENDING, "message": message, "incarnation": pending}
         settings = merge_settings(

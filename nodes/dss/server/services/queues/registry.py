@@ -104,7 +104,7 @@ class Registry:
         """
         if self._partitions.awaits_level():  # A message could get an id of an earlier cluster.
             raise Unavailable("the new cluster is starting: retry", retry_after_ms=200)
-        command = ChangeQueue(name, settings, named, dropped=0)
+        command = ChangeQueue(name, settings, named)
         count = self._partitions.count
         if (command.settings.partitions or 0) > count:
             raise Invalid(

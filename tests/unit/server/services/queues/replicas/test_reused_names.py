@@ -163,11 +163,12 @@ def test_node_crashed_before_it_dropped_the_queue__the_creation_drops_it():
     with_queue(scenario)
 
 
-def test_queue_node_of_the_previous_release__can_reuse_a_name():
+def test_queue_node_of_the_previous_release__cannot_reuse_a_reserved_name():
     async def scenario(world, current, stale, entry):
         await current._view.propose(DeleteQueue("jobs"))
         status, _ = await current._view.propose(ChangeQueue("jobs"))
-        assert status == 201
+        assert status == 503
+        assert (await current.put("jobs", PLAIN))[1]
         assert not pending_drops(world)
 
     with_queue(scenario)
