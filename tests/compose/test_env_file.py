@@ -2,7 +2,8 @@
 engine.
 
 A node receives the values that Compose parses from the file, so the check must accept a file
-exactly when a node accepts those values.
+exactly when a node accepts those values. The exception is a file that is not UTF-8, which the check
+always refuses.
 """
 
 import json
@@ -70,7 +71,6 @@ CASES: dict[str, tuple[Callable[[str], bytes], dict[str, str], bool]] = {
     "old Mac line ends": (lambda text: text.replace("\n", "\r").encode(), {}, False),
     "no last line end": (lambda text: text.rstrip("\n").encode(), {}, True),
     "UTF-16": (lambda text: text.encode("utf-16"), {}, False),
-    "Latin-1 in a comment": (lambda text: b"# caf\xe9\n" + text.encode(), {}, True),
     "blanks around": (lambda text: text.replace("=", " = ", 3).encode(), {}, True),
     "space before a comment": (line("PARTITIONS=32 # parts"), {}, True),
     "tab before a comment": (line("PARTITIONS=32\t# parts"), {}, False),
@@ -101,6 +101,16 @@ def test_check__agrees_with_what_compose_gives_a_node(case: str, tmp_path: Path)
     # Only the check knows the containers: Compose starts queue nodes even if the list has none.
     found = [problem for problem in found if not problem.message.startswith("lacks ")]
     assert (found == []) is good, found
+
+
+def test_latin_1_in_a_comment__compose_accepts_it_and_the_check_asks_for_utf_8(
+    tmp_path: Path,
+) -> None:
+    env_file = tmp_path / ".env"
+    env_file.write_bytes(b"# caf\xe9\n" + EXAMPLE.encode())
+    assert "lock-1" in configured(ROOT / "docker/docker-compose.yml", env_file, {})
+    with pytest.raises(ValueError, match="Save it as UTF-8"):
+        read_env_file(env_file)
 
 
 @pytest.mark.parametrize(
